@@ -22,7 +22,10 @@ def usable_cpus(proc: Path = Path("/proc/self")) -> int:
 
 
 def cpu_quota(proc: Path) -> float:
-    """Returns the smallest CPU quota of a process's cgroup and its ancestors; infinite if there is none."""
+    """Returns the smallest quota, in CPUs, of a process's cgroup and its ancestors.
+
+    The result is infinite if there is no quota, or none can be read.
+    """
     try:
         return min(map(_quota_of, cgroup_directories(proc, "cpu")), default=math.inf)
     except (OSError, ValueError):

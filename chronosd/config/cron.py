@@ -121,7 +121,7 @@ class EveryFrom:
     timezone: str
     """The name of the time zone; empty for UTC."""
     zone: ZoneInfo | None = field(default=None, compare=False, repr=False)
-    """The time zone's data, kept so that it is read from disk only once; None for UTC by default."""
+    """The time zone's data, kept so that it is read from disk only once; None if no zone is given."""
 
     @property
     def fields(self) -> str:
@@ -173,7 +173,7 @@ class Cron:
     """The timing of a schedule that is given as five cron fields in a time zone."""
 
     fields: str
-    """The cron fields as written, with single spaces, and without spellings that Go cannot read."""
+    """The cron fields as written, with single spaces, except for the spellings that `_for_go` replaces."""
     timezone: str
     """The name of the time zone; empty for UTC."""
     expression: str
@@ -288,7 +288,7 @@ def parse_start(value: object) -> datetime:
 def every(seconds: float) -> Every:
     """Returns the rule for an interval.
 
-    Raises ValueError unless it is a whole number of seconds, at least 1.
+    Raises ValueError unless it is a whole number of seconds, from 1 second to 3,650 days.
     """
     if seconds != int(seconds) or not 1 <= seconds <= _MAX_INTERVAL_S:
         raise ValueError("must be a whole number of seconds, at least 1s")
@@ -348,7 +348,8 @@ def _every_from(interval: Every, start: datetime, timezone: str | None) -> Every
     if start.tzinfo is not None:
         zone = zone or find_zone("UTC")
         start = start.astimezone(UTC).astimezone(zone)
-        if start.fold and interval.seconds % _DAY_S:  # as a local time it would mean an hour earlier
+        # The start is the second instance of a repeated local time, and would be read as the first.
+        if start.fold and interval.seconds % _DAY_S:
             start, zone = start.astimezone(UTC), find_zone("UTC")
     return EveryFrom(interval, start.replace(tzinfo=None, fold=0), zone.key if zone else "", zone)
 
@@ -369,7 +370,10 @@ def _next_match(expression: str, after: datetime) -> datetime:
 
 
 def _for_go(words: list[str]) -> str:
-    """Joins cron fields, and replaces the spellings that chronos-go cannot read, such as full day names."""
+    """Joins cron fields, and rewrites spellings such as full day names in a form that chronos-go reads.
+
+    ``L`` and ``#`` have no such form, and are kept.
+    """
     if len(words) != 5:
         return " ".join(words).lower()
     months, weekdays = (_FULL_NAME.sub(lambda name: name[0][:3], word) for word in words[3:])

@@ -43,7 +43,8 @@ _NAMED = ("queues", "pools", "handlers", "schedules")
 class Change:
     """One setting that differs between two configurations.
 
-    ``old`` and ``new`` are formatted for the log, and are empty if the setting was added or removed.
+    ``old`` and ``new`` are formatted for the log. ``old`` is empty for an added entry, and ``new`` for a
+    removed entry.
     """
 
     path: str

@@ -149,9 +149,9 @@ def parse_size(value: str | int) -> int:
 
 
 def format_duration(seconds: float) -> str:
-    """Formats a duration exactly, as `parse_duration` reads it: ``1m30s``, ``250ms``, ``90d``, ``0s``.
+    """Formats a duration in the form that `parse_duration` reads: ``1m30s``, ``250ms``, ``90d``, ``0s``.
 
-    Rounded to microseconds. Messages and tables use `span` instead.
+    It is exact to the microsecond. Messages and tables use `span` instead.
     """
     if not math.isfinite(seconds):
         return str(seconds)

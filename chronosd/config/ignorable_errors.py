@@ -55,7 +55,7 @@ def _used_keys(tree: Tree) -> list[str]:
     if at(tree.data, ("redis", "credential_provider")):
         used.append("pythonpath")
     if any(f".{name.rpartition('.')[2]}" in LEVELS for name in tree.data["queues"] if "." in name):
-        used.append("queues")  # Django chooses among the levels by their queue's settings
+        used.append("queues")  # Django chooses among the priority levels by their queue's settings.
     return used
 
 

@@ -47,7 +47,8 @@ def named_queue_of(config: Config, level: str) -> str:
 def is_implied(config: Config, name: str) -> bool:
     """Whether a queue is a priority level, such as ``emails.high``, that the file does not list itself."""
     named = named_queue_of(config, name)
-    return named != name and config.all_queues[name] is config.all_queues[named]  # see with_levels
+    # `with_levels` gives an implied level the same settings object as its queue.
+    return named != name and config.all_queues[name] is config.all_queues[named]
 
 
 def named_queues(config: Config) -> dict[str, QueueConfig]:

@@ -55,7 +55,9 @@ class Rate:
         return Fraction(self.starts) / self.period_s
 
     def in_whole_starts(self) -> Rate:
-        """Converts the rate to whole starts per second, minute, hour or day, rounding down if necessary.
+        """Converts the rate to whole starts per second, minute, hour or day.
+
+        If it is a whole number in none of these periods, it is rounded down to whole starts per day.
 
         The limits of keys and kinds are stored in this form. Daemons of 0.2 and before read only this form,
         and would ignore all of a queue's stored limits if they found another. Storing a more exact rate

@@ -84,8 +84,8 @@ class RetryDelay:
     def to_report(self, top_level: RetryDelay) -> dict[str, Any]:
         """Returns the settings that differ from ``top_level``, for a worker's report to the supervisor.
 
-        Base and cap are sent as the pair ``backoff``, and any other setting under its own name. The report's
-        size is limited, so a longer form could reject an application with many kinds.
+        Base and cap are sent as the pair ``backoff``, and any other setting under its own name. The form is
+        compact, because the report's size is limited, and an application with many kinds could exceed it.
         """
         report = {name: value for name, value in asdict(self).items() if value != getattr(top_level, name)}
         if report.keys() & {"base", "cap"}:
