@@ -1,8 +1,8 @@
 """Encodes bytes that are not UTF-8 in JSON, as ``{"chronosd:base64": "..."}``.
 
-Other bytes are written as text, as pydantic and every release write them. Any string may be such text, so the
-two forms differ in their JSON type. A reader that does not know the object rejects it. Where text would be
-read as a string, as by ``str | bytes``, the sender asks for the object for all bytes.
+Other bytes are written as text, as pydantic and every version of chronosd write them. Any string may be such
+text, so the two forms differ in their JSON type. A reader that does not know the object rejects it. Where
+text would be read as a string, as by ``str | bytes``, the sender writes all bytes as such objects.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ def to_jsonable(value: Any, fallback: Callable[[Any], Any], all_bytes: bool = Fa
     if serializer := getattr(value, "__pydantic_serializer__", None):
         binary = {name for name, item in fields.items() if is_binary(item)}
         fields = serializer.to_python(value, by_alias=True)
-        # Fails for a RootModel. Other models need it, because some serializers apply only to JSON.
+        # Some serializers apply only in JSON mode, so the other fields are written again in that mode. This
+        # fails for a RootModel.
         with suppress(TypeError, ValueError):
             fields |= serializer.to_python(
                 value, mode="json", by_alias=True, exclude=binary, fallback=fallback

@@ -106,7 +106,7 @@ def differences(
         name: what errors call the value.
     """
     if type(sent) is dict and type(arrived) is declared and not (exact_keys or exact) and has_fields(arrived):
-        return iter(())  # the usual conversion
+        return iter(())  # the usual conversion, of a dict to the declared model or dataclass
     hints = list(_alternatives(declared))
     position = _Position("", hints, typing.Annotated in hints, is_exact=exact, root=name)
     return _compare(sent, arrived, position, exact_keys)
@@ -313,7 +313,7 @@ def _class_of(hint: Any) -> Any:
 
 
 def _alternatives(hint: Any) -> Iterator[Any]:
-    """Yields a union's members, resolving aliases, and ``Annotated`` itself if a member has validators."""
+    """Yields a union's members, resolving aliases, and also ``Annotated`` if any may have validators."""
     if hint is Any:
         yield hint
         return

@@ -3,8 +3,8 @@
 It is the last key of the payload, and only an adapter reads it. The other keys describe the call for people.
 Listings and notifications leave it out, because it has the arguments that the application wants hidden.
 
-If the library has retried the task, the first key of the payload says how often. The message's own count,
-``retried``, stays at zero: an adapter takes it for the number of lost workers.
+If the library has retried the task, the first key of the payload says how often. Such retries do not increase
+chronosd's own count, ``retried``, which an adapter takes for the number of lost workers.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 OPAQUE = "chronosd:opaque"
 RETRIES = "chronosd:retries"
 SENT = "chronosd:sent"
-"""The result key with the id of the library's task, if a task had no library message, and only sent one."""
+"""The key in the result of a task that only sent a Celery message; its value is the Celery task's id."""
 FROM_FORM = "chronosd:form"
 """The header with which the console asks for a `SENT` result.
 

@@ -194,7 +194,7 @@ class Encoder:
         self._size += len(raw)
         if self._size > self._max_bytes:
             raise too_large(self.name, f"at least {self._size}", self._max_bytes)
-        if raw.find(b"[") >= 0:  # perhaps a set
+        if raw.find(b"[") >= 0:  # an array may come from a set, which must be sorted
             raw = orjson.dumps(_arranged(part, plain, sort_keys=False))
         # Copied, because each result of orjson keeps a buffer of 4 KiB.
         self._written[id(part)] = part, plain, bytes(memoryview(raw))
@@ -211,7 +211,8 @@ class Encoder:
             path, part = next(
                 (found for found in walk(part, path) if _is_unknown_scalar(found[1])), (path, None)
             )
-            check_secrets(part, path, orjson.dumps(MASK))  # which older versions of pydantic do not know
+            # Older versions of pydantic cannot serialise a secret, so the unknown value may be a secret.
+            check_secrets(part, path, orjson.dumps(MASK))
         except InvalidTask as exc:
             raise exc from None
         except Exception as exc:  # attributes of the application's classes may raise
@@ -270,7 +271,7 @@ def _as_base_class(value: Any) -> Any:
 def _to_plain(value: Any, all_bytes: bool = False) -> Any:
     if is_lazy_text(value):
         return resolved(value)
-    # imported late, because pydantic takes longer than the rest of a client
+    # imported late, because pydantic takes longer to import than the rest of a client
     from chronosd.values.binary import to_jsonable
 
     return to_jsonable(value, _lazy_text, all_bytes)
@@ -279,7 +280,7 @@ def _to_plain(value: Any, all_bytes: bool = False) -> Any:
 def _lazy_text(value: Any) -> Any:
     """Resolves a lazy string of Django, as pydantic's fallback for unknown types.
 
-    Otherwise raises TypeError.
+    Raises TypeError for any other value.
     """
     if not is_lazy_text(value):
         raise TypeError(f"Unable to serialize unknown type: {type(value)}")

@@ -56,7 +56,10 @@ def child_path(path: str, key: Any) -> str:
 
 
 def walk(value: Any, path: str, depth: int = 0) -> Iterator[tuple[str, Any]]:
-    """Yields a value and all its nested parts, each after its path. Raises InvalidTask if it is too deep."""
+    """Yields ``(path, part)`` for a value and for each of its nested parts.
+
+    Raises InvalidTask if the value is nested too deeply.
+    """
     yield path, value
     children: Iterable[tuple[Any, Any]]
     if isinstance(value, dict):

@@ -66,7 +66,7 @@ def _room_after(items: Iterable[Any], room: int, levels: int) -> int:
         elif kind in _NUMBERS:
             continue
         elif kind is dict:
-            for key, child in item.items():  # saves a call for each row of a table
+            for key, child in item.items():  # inlined, to save a call for each dict in a long list
                 room -= len(key) + 5 if isinstance(key, str) else 6
                 if type(child) is str:
                     room -= len(child)

@@ -86,14 +86,15 @@ def encode_as(declared: Any, value: Any, name: str, max_bytes: int, *, must_fit:
 def encode_exactly(
     declared: Any, value: Any, name: str, max_bytes: int, *, is_default: bool = False
 ) -> bytes:
-    """Encodes a function's argument as JSON, and rejects it unless it would arrive equal.
+    """Encodes a function's argument as JSON, and checks strictly that it would arrive equal.
 
     Unlike :func:`encode_as`, it rejects conversions such as ``"5"`` to an ``int``, and changes by a second
-    validation. Where no type is declared, it accepts only JSON values.
+    validation. Where no type is declared, it accepts only JSON values. A serializer's changes are accepted,
+    and a dropped field only causes a warning.
 
     Args:
-        is_default: also reject lazy strings, and values that a serializer changes on purpose. The worker has
-            the original default.
+        is_default: the value is the parameter's default. Lazy strings, a serializer's changes and dropped
+            fields are then rejected too, because the worker can use its own default instead.
     """
     check_size(value, name, max_bytes)
     if is_default and any(is_lazy_text(part) for _, part in walk(value, name)):
@@ -148,7 +149,7 @@ def _has_text_or_bytes(declared: Any) -> bool:
 def _cached_has_text_or_bytes(declared: Any) -> bool:
     try:
         return has_text_or_bytes(declared)
-    except Exception:  # as in `_reader`
+    except Exception:  # hooks of a model may raise anything
         return False
 
 
@@ -217,9 +218,9 @@ def _warn(encoder: Encoder, part: Any, declared: Any, problem: str) -> None:
 
 
 def is_first_warning(name: str, value: Any, declared: Any = Any) -> bool:
-    """Whether this process has not warned yet about this name, class and declared type.
+    """Records a warning, and returns whether it is the first for this name, class and declared type.
 
-    Records the warning.
+    Each process has its own record. The result is always False once it holds `_MAX_WARNINGS` warnings.
     """
     key = name, repr(type(value)), repr(declared)
     if key in _warned or len(_warned) >= _MAX_WARNINGS:
