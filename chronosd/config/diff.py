@@ -170,7 +170,7 @@ def _text(value: Any, info: Any = None) -> str:
     if isinstance(value, PoolConfig):
         return f"queues {_text(value.queues)}"
     if isinstance(value, HandlerConfig):
-        return value.path
+        return value.path or "set"  # an empty text would mean that the entry is absent
     if isinstance(value, DeadLetterConfig):
         return f"{value.kind} in queue {value.queue}"
     if isinstance(value, ScheduleConfig):

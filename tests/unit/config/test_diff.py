@@ -43,6 +43,13 @@ def test_handlers_that_come_go_and_change_are_told() -> None:
     )
 
 
+def test_an_entry_that_only_overrides_a_declaration_is_told_as_added_or_removed() -> None:
+    declared = "queues: [default]\nhandlers: [app.tasks]\n"
+    overridden = "queues: [default]\nhandlers: [app.tasks, {mail: {timeout: 5s}}]\n"
+    assert change(overridden, declared).lines == ("handlers.mail: removed",)
+    assert change(declared, overridden).lines == ("handlers.mail: added (set)",)
+
+
 def test_what_follows_a_dead_letter_is_told() -> None:
     one = BASE + "on_dead_letter: {kind: alert}\n"
     assert change(BASE, one).lines == ("on_dead_letter: none to alert in queue default",)
