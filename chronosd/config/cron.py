@@ -291,7 +291,7 @@ def every(seconds: float) -> Every:
     Raises ValueError unless it is a whole number of seconds, from 1 second to 3,650 days.
     """
     if seconds != int(seconds) or not 1 <= seconds <= _MAX_INTERVAL_S:
-        raise ValueError("must be a whole number of seconds, at least 1s")
+        raise ValueError(f"must be a whole number of seconds, from 1s to {format_duration(_MAX_INTERVAL_S)}")
     return Every(int(seconds))
 
 

@@ -260,6 +260,12 @@ def test_without_a_zone_it_is_utc_and_the_process_s_own_means_nothing(
     assert following("0 9 * * *", "2026-01-01T10:00:00Z", 1) == ["01-02 09:00+0000"]
 
 
+def test_the_error_for_a_long_interval_names_the_limit() -> None:
+    assert parse("@every 3650d") == Every(3650 * 86_400)
+    with pytest.raises(ValueError, match=r"from 1s to 3650d$"):
+        parse("@every 3651d")
+
+
 def test_an_unknown_zone_is_refused_and_the_nearest_is_named() -> None:
     with pytest.raises(ValueError, match=r"such as Europe/Berlin; did you mean Europe/Vienna\?$"):
         check_timezone("Europe/Viena")
