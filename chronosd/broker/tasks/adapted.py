@@ -36,17 +36,17 @@ from chronosd.errors import BrokerError
 from chronosd.task import WAITING_SETS, State
 
 REVOKED_S = 30 * 86400
-"""How long a revocation lasts. For a delayed task, the period begins when the task is due."""
+"""How long an id stays revoked after Celery's ``revoke``. For a delayed task, it counts from the due time."""
 
 _LAST_S = 1e12
 """A unix time later than any real date. It caps due times, because a score may be infinite."""
 
 DELIVERED_SIGNALS = ("SIGINT", "SIGUSR1")
-"""The signals that a revocation can carry to a running task."""
+"""The Unix signals that Celery's ``revoke`` can deliver to a running task."""
 
 
 class Stop(StrEnum):
-    """The reason why an adapted task's run was stopped, together with its worker process."""
+    """The reason why an adapted task's run was stopped. The run's worker process has ended too."""
 
     TIMED_OUT = "timed_out"
     TERMINATED = "terminated"
@@ -55,11 +55,11 @@ class Stop(StrEnum):
     CUT_OFF = "cut_off"
     """The run was interrupted because its daemon stopped."""
     DIED = "died"
-    """The worker, which ran no other task, has died while its supervisor stayed alive."""
+    """The worker died while it was running only this task, and the supervisor survived."""
 
     @property
     def is_final(self) -> bool:
-        """Whether this stop forbids another run of the task, even if the task is allowed to start twice."""
+        """Whether a task stopped for this reason must not run again, even if it has ``acks_late``."""
         return self not in (Stop.CUT_OFF, Stop.DIED)
 
 
@@ -73,47 +73,47 @@ class StoppedTask(NamedTuple):
     stop: str
     """Why the run was stopped: a value of `Stop`."""
     detail: str
-    """The time limit in seconds after a timeout, or the exception after an exit; otherwise empty."""
+    """For ``timed_out``, the time limit in seconds; for ``exited``, the task's exception; otherwise empty."""
     stack: str
 
 
 class Mark(StrEnum):
-    """The result of a run's request to set its task's start mark.
+    """The reply to a run that tries to set its task's start mark; see lua/mark_started.lua.
 
-    If an earlier run was stopped, the result may be a `Stop` instead. See lua/mark_started.lua.
+    If an earlier run was stopped, as at its time limit, the reply may be a `Stop`.
     """
 
     MARKED = "marked"
-    """This run's start was marked, because it is the first run, or the task may start twice."""
+    """The start mark was set: either no run has started before, or the task is allowed to start again."""
     MARKED_AFTER_DEATH = "redelivered"
-    """This run's start was marked, after an earlier run's worker died while its supervisor lived."""
+    """The start mark was set, and the previous run had ended with its worker's death (`Stop.DIED`)."""
     NOT_OWNED = "lost"
     """The start was not marked, because this run no longer owns the task."""
     ALREADY_STARTED = "repeated"
     """An earlier run was lost after its start, and the task must not start twice."""
     ALREADY_ENDED = "ended"
-    """An earlier run has lost its lease, but its outcome counts."""
+    """An earlier run has finished the task despite losing its lease, so this run has nothing to do."""
 
 
 _MARKS = {mark.value: mark for mark in Mark}
 
 
 class Start(NamedTuple):
-    """The start mark's result and the revocation, which decide whether a run may execute its task."""
+    """What a run learns just before it executes an adapted task: whether it may start, and if not, why."""
 
     mark: Mark | Stop
     detail: str
-    """If ``mark`` is a `Stop`, its time limit in seconds or its exception; otherwise empty."""
+    """The time limit in seconds if an earlier run timed out, its exception if it exited; otherwise empty."""
     is_revoked: bool
     revocation_error: BrokerError | None = None
-    """The error that prevented reading the revocation; None if ``is_revoked`` is known.
+    """The error that prevented checking whether Celery has revoked the task; None if the check succeeded.
 
-    On a cluster, the revocation may be on a node that is down.
+    On a cluster, the revocation may be stored on a node that is down.
     """
 
 
 class RunningTask(NamedTuple):
-    """A revoked task that is running: its current run has set the start mark."""
+    """A task that was already running when Celery's ``revoke`` was called: its run has set the start mark."""
 
     revoked_id: str
     queue: str
@@ -129,18 +129,18 @@ def mark_started(queue: QueueKeys, task_id: str, entry: bytes, *, is_once: bool)
 
 
 def claim_end(queue: QueueKeys, task_id: str, entry: bytes) -> Command[bool]:
-    """Decides whether the outcome of the run with ``entry`` counts, although it may have lost its lease.
+    """Claims the right to store the outcome of the run with ``entry``, even after a lost lease.
 
-    The result is False if a later run has reported the task as lost. True prevents such a report.
+    False if a later run has told Celery that the task was lost. After a claim, no run does so.
     """
     return call("claim_end", (queue.task(task_id),), [entry], bool)
 
 
 def pass_to_reporter(queue: QueueKeys, task: StoppedTask, reporter: str) -> Command[str]:
-    """Marks a task as stopped, and passes its entry to the consumer ``reporter``, if one is given.
+    """Records why a task was stopped, and passes its entry to the consumer ``reporter``, if one is given.
 
-    The result is the task's id. It is empty if the entry belongs to another consumer, or the run has not set
-    the start mark.
+    The result is the task's id. It is empty if ``task.consumer`` no longer owns the entry, or the run has not
+    set the start mark.
     """
     mark = f"{task.stop} {task.detail}".rstrip()
     args = [GROUP, queue.task_prefix, task.entry, task.consumer, reporter, mark, task.stack]
@@ -154,9 +154,10 @@ def start(
     confirm: Confirm | None,
     on_failure: Callable[[BrokerError], object] = lambda error: None,
 ) -> Attempts[Start]:
-    """Sends the `mark_started` command ``mark``, and reads the task's revocation in the same round trip.
+    """Sets a task's start mark, and checks in the same round trip whether Celery has revoked the task.
 
-    ``on_failure`` is called with the error before each resend. Raises BrokerError.
+    ``mark`` is the command from `mark_started`. ``on_failure`` is called with the error before each resend.
+    Raises BrokerError.
     """
     commands: list[Command[Any]] = [mark, redis_command("EXISTS", revocation_key, parse=bool)]
     replies = yield from resend_until_answered(
@@ -173,10 +174,10 @@ def start_on_cluster(
     confirm: Confirm | None,
     on_failure: Callable[[BrokerError], object] = lambda error: None,
 ) -> Attempts[Start]:
-    """Sends the `mark_started` command ``mark``, and reads the task's revocation, on a cluster.
+    """On a cluster, sets a task's start mark with ``mark``, and checks whether Celery has revoked the task.
 
-    Unlike `start`, it waits only for the task's node. If the revocation's node does not answer, the result
-    has a ``revocation_error``.
+    It waits only for the task's node. If the node of ``revocation_key`` is down, the result has a
+    ``revocation_error``.
     """
     until = monotonic() + timeout_s
     read = Command(("EXISTS", revocation_key), bool, need=Need.OPTIONAL)
@@ -219,9 +220,9 @@ def extend_revocation(namespace: Namespace, id_: str, due_at: float) -> Command[
 
 
 def extend_revocations(queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[str]]) -> Operation[None]:
-    """Extends the revocations of scheduled and retried tasks, so that they outlast the tasks' delays.
+    """Keeps the ids of scheduled and retried tasks revoked until well after the tasks are due.
 
-    ``task_ids`` maps each revoked id to the ids that its tasks may have. Raises BrokerError.
+    ``task_ids`` maps each revoked Celery id to the task ids that it may be stored under. Raises BrokerError.
     """
     lookups = [
         (id_, queue, state) for queue in queues for state in WAITING_SETS for id_ in task_ids if task_ids[id_]
@@ -246,9 +247,9 @@ def read_revocation(namespace: Namespace, id_: str) -> Command[str]:
 def find_running(
     queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[str]]
 ) -> Operation[list[RunningTask]]:
-    """Finds the revoked tasks whose current run has set its start mark.
+    """Finds the tasks that Celery has revoked, but that are already running: their runs have a start mark.
 
-    ``task_ids`` maps each revoked id to the ids that its tasks may have.
+    ``task_ids`` maps each revoked Celery id to the task ids that it may be stored under, such as ``ID+1``.
     """
     lookups = [(id_, queue, task_id) for queue in queues for id_ in task_ids for task_id in task_ids[id_]]
     fields = Field.STATE, Field.SID, Field.STARTED_BY

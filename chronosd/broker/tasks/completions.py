@@ -33,7 +33,7 @@ from chronosd.broker.tasks.finish import (
 from chronosd.errors import MessageError
 
 EndCommand = tuple[Command[Any], list[bytes]]
-"""A command that ends runs, and the stream entries of those runs."""
+"""A pair: a command that applies the transitions of some runs, and the stream entries of those runs."""
 
 _ORDER = (Requeued, Retained, Retried, Archived, Discarded, Undecodable)
 """The order in which the commands for each type of transition are sent.
@@ -50,7 +50,10 @@ class Completions:
     dead_letters: DeadLetters | None = None
     """The builder of the ``on_dead_letter`` tasks that follow transitions; None if there are none."""
     fetched: bool = True
-    """Whether the runs began with a fetch, which writes each run's entry to its task's hash."""
+    """Whether the runs began with a fetch, so that each task's hash must still name the run's entry.
+
+    It is False for other deliveries, such as to a chronos-go server.
+    """
     completed: list[tuple[bytes, str, str]] = field(default_factory=list)
     """The `Completed` transitions. They may be plain tuples, which take a tenth of the time to create."""
     moves: dict[type[Transition], list[Any]] = field(default_factory=dict)
@@ -78,10 +81,10 @@ class Completions:
         return made
 
     def _commands(self, kind: type[Transition], transitions: Sequence[Any]) -> Iterator[EndCommand]:
-        """Yields the command for transitions of one type, or several if a message cannot be encoded.
+        """Yields one command for these transitions of one type, or several if a message cannot be encoded.
 
-        The task with that message is archived with its stored message instead, because it would otherwise
-        block the rest of the batch forever.
+        A task whose updated message cannot be encoded is archived, and keeps the message that Redis has. It
+        would otherwise block the rest of the batch forever.
         """
         try:
             yield self._command(kind, transitions), [transition.entry for transition in transitions]

@@ -63,7 +63,7 @@ class Fetched(NamedTuple):
     headers: Mapping[str, str] | None = None
     flow: FlowFacts = NO_FLOW
     defaults: str = ""
-    """The marks of the arguments that the caller omitted; see :mod:`chronosd.handlers.defaults`."""
+    """Names the arguments that were filled in from defaults; see :mod:`chronosd.handlers.defaults`."""
     requeues: int = 0
     """How often the task was requeued uncharged after a worker's death."""
     timeout_s: float | None = None
@@ -84,11 +84,11 @@ class Delivery:
     has_more: bool = False
     """Whether another fetch may deliver more tasks at once, even if this fetch was not full."""
     has_key_limits: bool = False
-    """Whether the queue has limits per key or kind, so that no blocking read may claim its entries."""
+    """Whether the queue has limits per key or kind. A blocking read would bypass them, so none is allowed."""
     indexed_to: bytes = b""
-    """The newest entry in the queue's index; empty if the queue has no index.
+    """The id of the newest stream entry that has been indexed; empty if the queue has no index.
 
-    With an index, ``tasks`` are not in stream order.
+    A queue with an index does not deliver its tasks in stream order.
     """
     newest: bytes = b""
     """The stream's newest entry (``0-0`` for none).
@@ -174,18 +174,19 @@ def fetch(
     needs_key_limits: bool = False,
     ended: Sequence[bytes] = (),
 ) -> Command[Delivery]:
-    """Delivers up to ``count`` pending tasks (``XREADGROUP`` in ``fetch.lua``), and makes them active.
+    """Delivers up to ``count`` ready tasks (``XREADGROUP`` in ``fetch.lua``), and makes them active.
 
-    Not repeatable: after a lost reply the entries stay pending for the consumer, which has to find them.
+    The command must not be resent: after a lost reply, the consumer owns the entries, and has to look them
+    up.
 
     Args:
-        delivered: entries that are already pending for the consumer, such as those of a blocking read.
-            Their tasks are returned too.
-        siblings: for each other worker that can take tasks, its load minus this worker's load. The fetch
-            delivers only as many tasks as keep the loads balanced.
+        delivered: entries that the consumer already owns, such as those of a blocking read. Their tasks are
+            returned too.
+        siblings: for each other available worker, how many more tasks it holds than this worker. The fetch
+            delivers only this worker's fair share.
         limit: the queue's own limits. Limits per key or kind are stored in Redis.
         needs_key_limits: deliver nothing new while no limits per key or kind are stored.
-        ended: the slots (`FlowFacts.slot`) of tasks that were acknowledged before this command.
+        ended: the key slots (`FlowFacts.slot`) to release, because their tasks have been acknowledged.
     """
     args = [GROUP, consumer, count, queue.task_prefix, BATCH_BYTES, " ".join(map(str, siblings))]
     args += _UNLIMITED if limit is None else limit.words
@@ -239,12 +240,12 @@ class Arrivals:
 
 
 def arrivals(queues: Sequence[QueueKeys], consumer: str, seen: Sequence[bytes]) -> Command[Arrivals]:
-    """Reads the tasks that a :func:`block` has delivered, and makes them active.
+    """Reads the tasks whose entries a blocking read (:func:`block`) has just claimed, and marks them active.
 
     It is sent in the same pipeline as the blocking read, which saves a round trip.
 
     Args:
-        seen: for each queue, the newest entry that the consumer knows; empty for none.
+        seen: for each queue, the newest entry that the worker already knows; empty for none.
     """
     keys = tuple(key for queue in queues for key in (queue.stream, *queue.sets))
     args: list[Any] = [GROUP, consumer, BATCH_BYTES]

@@ -75,13 +75,13 @@ class DeadLetters:
     ``unique`` has no effect, because no two of these tasks have equal arguments.
     """
     also: tuple[str, ...] = ()
-    """The `OPTIONAL_REASONS` that are reported in addition to failures."""
+    """The `OPTIONAL_REASONS` that are configured to enqueue an ``on_dead_letter`` task, as failures do."""
 
     @classmethod
     def of(cls, config: Config, declared: Declared | None = None) -> DeadLetters | None:
-        """Creates an instance from a configuration, with the options that the task's kind declares.
+        """Creates the builder of ``on_dead_letter`` tasks from a configuration; None if that is not set.
 
-        Returns None if ``on_dead_letter`` is not set.
+        The tasks get the options that ``declared`` has for their kind.
         """
         found = cls.following_in(Namespace(config.namespace), config.on_dead_letter)
         return found and replace(found, options=TaskOptions.from_json((declared or {}).get(found.kind)))
@@ -95,9 +95,9 @@ class DeadLetters:
         return cls(given.kind, namespace.queue(given.queue), also=also)
 
     def after(self, transitions: Sequence[Transition], queue: QueueKeys) -> list[Transition]:
-        """Returns the transitions, with the ``on_dead_letter`` task added to those that may need it.
+        """Returns the transitions, adding an ``on_dead_letter`` task to each that may cause a dead letter.
 
-        The task is added as a follow-up, which the script enqueues only if the reported end occurs.
+        For example, a retry enqueues it only if the retried task is cancelled or expires.
         """
         made: dict[str, Sequence[NextTask]] = {}  # caches the task for each group's callback
         followed: list[Transition] = []
@@ -164,9 +164,9 @@ class DeadLetters:
         message: Message | bytes | int | None,
         crashes: int = 0,
     ) -> Sequence[NextTask]:
-        """Returns the ``on_dead_letter`` task for a cancellation or an expiry.
+        """Returns a sequence with the ``on_dead_letter`` task for a cancelled or expired task.
 
-        The sequence is empty if ``reason`` is not reported.
+        It is empty unless ``reason`` is configured. ``message`` is decoded, encoded, or only a length.
         """
         if reason not in self.also:
             return ()
@@ -189,7 +189,7 @@ class DeadLetters:
         crashes: int = 0,
         reason: str = "failed",
     ) -> Sequence[NextTask]:
-        """Returns the ``on_dead_letter`` task that reports the given dead letter.
+        """Returns a sequence with one ``on_dead_letter`` task, whose arguments describe this dead letter.
 
         The sequence is empty if the dead letter is itself an ``on_dead_letter`` task.
         """
@@ -217,9 +217,9 @@ class DeadLetters:
 
 
 def _embedded(payload: bytes) -> orjson.Fragment | None:
-    """Returns a dead letter's arguments as JSON, for the arguments of the ``on_dead_letter`` task.
+    """Returns a dead letter's arguments as JSON, to embed in the ``on_dead_letter`` task.
 
-    Returns None if they are too long, or would make that task's arguments unreadable.
+    Returns None if they are too long, invalid, or nested too deeply for that task's handler to parse.
     """
     from pydantic_core import from_json  # clients import this module, and few need it
 

@@ -51,9 +51,9 @@ SPIN_ADVICE = (
 OVERRAN_AT_CPU_LIMIT = f"{OVERRAN}; {SPIN_ADVICE}"
 
 MAX_REQUEUES = 3
-"""The number of worker deaths after which a task that was only requeued is suspected of causing them.
+"""The number of worker deaths after which a task is suspected, although none was charged to it.
 
-It may cause them outside its handler, or before Redis has recorded its start. See `due_action` and
+A task can crash workers outside its handler, or before Redis has recorded its start. See `due_action` and
 `is_suspect`.
 """
 
@@ -73,7 +73,7 @@ class Action(Enum):
     REQUEUE_UNSTARTED = "unstarted"
     """Requeues the task uncharged, because it had not started, as far as is known."""
     REQUEUE_UNCOUNTED = "restore"
-    """Requeues the task after a death with a known cause, which does not count towards `MAX_REQUEUES`."""
+    """Requeues the task without counting towards `MAX_REQUEUES`, because the worker's death is explained."""
     CANCEL = "cancel"
     """Ends the task without another attempt, because its run was cancelled."""
 
@@ -93,7 +93,7 @@ class PendingEntry(NamedTuple):
     free_starts: bytes | None
     requeues: bytes | None
     cancel: bytes | None = None
-    """The entry of the task's run that was cancelled; None if there is none, or the task has a clean-up."""
+    """The entry id of the cancelled run; None if there is none, or the task must run again to clean up."""
     trace: bytes | None = None
     """The task's W3C ``traceparent``; None if it has none."""
 
@@ -117,7 +117,7 @@ class Death:
     ran_s: Mapping[tuple[str, str], float] = field(default_factory=dict)
     """How many seconds each running task had run, keyed by queue name and entry."""
     senders: frozenset[tuple[str, str]] = frozenset()
-    """The queue and entry of each task that had succeeded by only sending an adapter's message."""
+    """The queue and entry of each task that has only sent a Celery message, which counts as no attempt."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,10 +136,10 @@ class Policy:
 
 
 How = Literal["succeeded", "sent", "crashed", "archived", "discarded", "cancelled", "requeued", "dropped"]
-"""How a settlement has ended an attempt.
+"""What settling has done with a dead worker's task.
 
-A ``crashed`` task runs again. ``sent`` (see `Death.senders`), ``requeued`` and ``dropped`` (the task was
-deleted) do not count as attempts.
+A ``crashed`` task runs again. ``requeued``, ``dropped`` (it was deleted) and ``sent`` (it only sent a Celery
+message) count as no attempt.
 """
 
 
@@ -153,10 +153,10 @@ class RecoveryDecision(NamedTuple):
 
 
 def due_action(row: PendingEntry, action: Action) -> Action:
-    """Returns the action to apply to an entry, which is normally ``action``.
+    """Returns the action to apply to a dead worker's entry: ``action``, with two exceptions.
 
-    A cancelled run that has not succeeded gets `Action.CANCEL` instead. A task that was requeued so often
-    that it may cause the crashes gets `Action.CHARGE`, if it had run or its message is hard to read.
+    A cancelled run gets `Action.CANCEL`, unless it has succeeded. A task that has been requeued suspiciously
+    often gets `Action.CHARGE`, provided that it had run, or that its message is huge or invalid.
     """
     if row.cancel == row.entry and action is not Action.COMPLETE:
         return Action.CANCEL
@@ -177,7 +177,7 @@ def is_suspect(requeues: int) -> bool:
 
 
 def _is_hard_to_read(row: PendingEntry) -> bool:
-    """Whether the message may exhaust a worker's memory, or is invalid, which stalls chronos-go."""
+    """Whether the message may exhaust a worker's memory, or is invalid. Invalid messages stall chronos-go."""
     if isinstance(row.msg, int):
         return row.msg > BATCH_BYTES
     try:

@@ -46,7 +46,10 @@ class Limit:
 
     @property
     def words(self) -> list[Any]:
-        """The limits as script arguments: ``max_in_flight``, and the interval and burst in microseconds."""
+        """The limits as script arguments: ``max_in_flight``, the time between two starts, and `BURST_S`.
+
+        Both times are in microseconds.
+        """
         return [
             self.max_in_flight,
             f"{self.interval_us:.6f}" if self.interval_us else 0,
@@ -62,7 +65,7 @@ def count_startable(queue: QueueKeys, limit: Limit, *, only_if_behind: bool = Fa
     """Counts the pending tasks that a queue's limits allow to start now; 0 if it has no consumer group.
 
     Args:
-        only_if_behind: count none while the workers keep up with the queue's rate limit.
+        only_if_behind: return 0 if the workers already start tasks as fast as the rate limit allows.
     """
     words = [GROUP, *limit.words, int(only_if_behind)]
     return call("count_startable", (queue.stream, queue.rate, queue.keys), words, int)
@@ -71,8 +74,8 @@ def count_startable(queue: QueueKeys, limit: Limit, *, only_if_behind: bool = Fa
 def count_startable_by_keys(queue: QueueKeys) -> Command[int | None]:
     """Counts the pending tasks that the limits and pauses of their keys or kinds allow to start now.
 
-    The result is None if the queue has no such limits. A key does not count while the workers keep up with
-    its rate limit.
+    The result is None if the queue has no such limits. A key's tasks are not counted if they already start as
+    fast as its rate limit allows.
     """
     words = [GROUP, queue.task_prefix, round(BURST_S * 1e6)]
     return call("count_startable_by_keys", (queue.stream, queue.flow), words, lambda count: count)

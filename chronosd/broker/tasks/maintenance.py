@@ -11,15 +11,15 @@ from chronosd.broker.keys import GROUP, QueueKeys
 from chronosd.task import State
 
 LOCK_INTERVALS: Final = 6
-"""The minimum lifetime of a running task's unique lock, in heartbeat intervals.
+"""The minimum TTL of a running task's unique lock, as a multiple of ``heartbeat_interval``.
 
-With the default interval, the lock lasts as long as in chronos-go.
+By default that is a minute, as in chronos-go.
 """
 
 SETS_PER_BATCH: Final = 10
-"""The maximum number of backlogged sorted sets that one round trip forwards or trims.
+"""The maximum number of sorted sets with a backlog that one round trip forwards or trims.
 
-The sets share one batch of tasks, and each script call should still move many tasks.
+A round trip's quota of tasks is divided among the sets, so more sets would leave each too small a share.
 """
 
 
@@ -35,8 +35,7 @@ class Forwarded:
     is_indexed: bool = False
     """Whether the queue has an index, which the supervisor has to maintain."""
     due_jobs: tuple[str, ...] = ()
-    """The queue's due maintenance jobs: ``due``, ``failed`` and ``unreported`` if those keys exist, and
-    ``workflows`` if a check is due."""
+    """The names of the maintenance jobs that have work in the queue; see supervisor/maintenance/jobs.py."""
 
 
 def forward(queue: QueueKeys, state: State, limit: int = BATCH) -> Command[Forwarded]:
@@ -115,7 +114,10 @@ class Trimmed:
     over_members: tuple[str, ...] = ()
     """The ids of dead letters that exceed ``keep``, but were kept because they may be members of groups."""
     is_partial: bool = False
-    """Whether the sample of completed tasks had too few old tasks, so that another call finds more."""
+    """Whether too many completed tasks remain, because the oldest are found by sampling.
+
+    Another call then deletes more.
+    """
 
 
 def count_trimmable(queue: QueueKeys, state: State, age_s: float | None, keep: int) -> Command[int]:
@@ -161,7 +163,7 @@ class Weight(NamedTuple):
 
     tasks: int
     size: int
-    """An estimate of the tasks' memory usage in bytes, which tends to be low."""
+    """The estimated bytes that the counted tasks use in Redis. The estimate tends to be too low."""
 
 
 def weigh_set(queue: QueueKeys, state: State, samples: int) -> Command[Weight]:

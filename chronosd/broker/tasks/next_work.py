@@ -11,9 +11,9 @@ from chronosd.config.schema import JanitorConfig
 
 
 class NextWork(NamedTuple):
-    """When a queue next has work, and its state. Both are valid until one of the queue's keys is written.
+    """When a queue next has work for a daemon; valid until one of the queue's Redis keys is written.
 
-    If ``in_s`` is 0, the state may not have been read, and the other fields are then False or empty.
+    If ``in_s`` is 0, the script may have returned early, leaving the other fields False or empty.
     """
 
     in_s: float

@@ -15,14 +15,18 @@ from chronosd.broker.message import DEFAULT_MAX_RETRY, frame_of_new
 from chronosd.task import State
 
 NOTICE_KIND = "celery.chronosd_revoked"
-"""The kind of a notice, the task that reports a revocation; lua/parts/unreported.lua has the same name.
+"""The kind of the task that tells Celery of a cancelled or deleted task.
 
-Celery's tools treat a task with this prefix as built in.
+lua/parts/unreported.lua repeats the value. Celery's tools treat names that begin with ``celery.`` as built
+in.
 """
 
 
 def enqueue_notices(queue: QueueKeys) -> Command[int]:
-    """Enqueues notices for one batch of a queue's unreported tasks. The result is how many tasks are left."""
+    """Enqueues a batch of the tasks that tell Celery about its cancelled or deleted tasks.
+
+    The result is how many are left to report.
+    """
     frame = frame_of_new(NOTICE_KIND, queue.name, DEFAULT_MAX_RETRY, False, 0, int(State.PENDING))
     args = [queue.task_prefix, BATCH, BATCH_BYTES, *frame]
     return call("enqueue_notices", (queue.stream, queue.unreported), args, int)

@@ -21,7 +21,7 @@ from chronosd.errors import BrokerError, BrokerRefused, BrokerUnavailable, Error
 T = TypeVar("T")
 
 RESEND_S: Final = 300.0
-"""The longest time for which a call without a reply is resent; once.lua keeps its reply twice as long."""
+"""How long a client keeps resending an unanswered call. once.lua keeps each call's receipt twice as long."""
 
 PAUSE_S: Final = 0.05
 """The pause before resending a command that the server has rejected temporarily."""
@@ -51,7 +51,7 @@ def call_once(
 
 
 def take_caller() -> str:
-    """Returns a caller id that has no call in progress, under which a script can store the call's reply."""
+    """Returns an id for the key that will hold a call's receipt. No call in progress uses the same id."""
     global _pid
     if _pid != os.getpid():
         _callers.clear()
@@ -63,10 +63,10 @@ def take_caller() -> str:
 
 
 def release_callers(commands: Iterable[Command[Any]]) -> None:
-    """Makes the caller ids of these commands available for other calls.
+    """Lets later calls reuse the receipt keys of these commands.
 
-    Use it only for commands that were sent once and have their reply. A copy that is still in transit would
-    find another call's name under the id, and be executed again.
+    Use it only for commands that were sent once and have their reply. A later call overwrites the receipt, so
+    a copy that is still in transit would be executed again.
     """
     for command in commands:
         if command.caller:
@@ -142,9 +142,9 @@ def resend_until_answered(
 
 
 def _latest(earlier: Any, answer: Any, timeout_s: float) -> Any:
-    """Combines a command's earlier result with the answer to a resend, and returns the result to keep.
+    """Returns the result to keep for a resent command: normally the new ``answer``.
 
-    A resend that only runs out of time does not hide why the earlier attempt failed.
+    If the resend merely ran out of time (``timeout_s``), the ``earlier`` error says more and is kept.
     """
     is_unconfirmed = earlier is not None and str(earlier).startswith(NOT_CONFIRMED)
     if is_unconfirmed and isinstance(answer, BrokerRefused):  # the task is stored nevertheless

@@ -18,9 +18,9 @@ _UUID_LENGTH: Final = 36
 
 
 def plan_line(task_id: str, flow: Flow | None, *, allow_failures: bool = False) -> str:
-    """Returns a task's line of a workflow's plan; empty if the task has no options that need one.
+    """Encodes a task's options as one line of a workflow's plan; empty if there are no such options.
 
-    ``allow_failures`` is for a group's callback.
+    Pass ``allow_failures`` for a callback that runs even if members of its group fail.
     """
     options = {"allow_failures": True} if allow_failures else {}  # first, where scripts look for it
     if flow is not None:

@@ -55,9 +55,10 @@ def recover(
     """Takes over entries whose leases have expired, and settles them.
 
     Args:
+        cursor: where to continue in the pending entries list.
         own: the entries that this host's workers hold, mapped to their consumers. Those workers are alive,
             although an outage can make their leases look expired, so they get their entries back.
-        latest_at: the latest time that the server's clock can show, in Unix seconds, unless it has jumped.
+        latest_at: a Unix time. If the server's clock is later, it has jumped, and nothing is taken over.
 
     Raises:
         BrokerError: the old cursor stays valid.
@@ -87,7 +88,8 @@ _LOCKS, _MAX_CALLS = 200, 200
 def hold_locks(queue: QueueKeys) -> Operation[None]:
     """Restores the full TTL of the unique locks of up to 40,000 tasks in a queue's retry set.
 
-    chronos-go shortens the locks of the tasks that it runs. Raises BrokerError.
+    chronos-go shortens a task's lock while it runs the task, and does not restore it for a retry. Raises
+    BrokerError.
     """
     for first in range(0, _LOCKS * _MAX_CALLS, _LOCKS):
         seen = yield from send(call("hold_locks", (queue.retry,), [queue.task_prefix, first, _LOCKS], int))

@@ -75,9 +75,9 @@ class Settled:
     ends: list[Ended] = field(default_factory=list, compare=False)
     """The attempts that the settlement has ended, for the log and the counters."""
     moved: dict[tuple[str, str], bool] = field(default_factory=dict, compare=False)
-    """Whether this settlement has moved each pending entry, keyed by queue name and entry.
+    """For each pending entry, whether this settlement has applied its transition, keyed by queue and entry.
 
-    False means that the entry was lost, because another daemon had settled it.
+    False means that another daemon had settled the entry first.
     """
     by_queue: dict[str, int] = field(default_factory=dict, compare=False)
     """The number of settled entries in each queue."""
@@ -89,7 +89,7 @@ class Settled:
         return self.completed + self.requeued + self.retried + self.archived + self.discarded + self.dropped
 
     def count(self, queue: str, row: PendingEntry, decision: RecoveryDecision) -> None:
-        """Adds the decision for one settled entry to the counts, the lists of ids and ``ends``."""
+        """Counts one settled entry by its outcome, and records the task's id and attempt for the log."""
         transition, how, message = decision
         if how == "cancelled":
             counter = "discarded" if message and message.no_archive else "archived"

@@ -57,7 +57,7 @@ class SignalResult(NamedTuple):
     result: bytes
 
     def encode(self) -> bytes:
-        """Encodes the result for the step's field. The caller appends the mark of the step's type."""
+        """Encodes the result for the step's hash field. The caller appends `SIGNAL_MARK` or `RACE_MARK`."""
         return b"[%b,%d,%b]%b" % (orjson.dumps(self.signal), self.position, self.result, _RECEIPT_MARK)
 
     @classmethod
@@ -71,7 +71,7 @@ class SignalResult(NamedTuple):
 
 
 def result_of(stored: bytes) -> bytes:
-    """Returns the plain JSON of a stored step result, without its mark or its `SignalResult` wrapper."""
+    """Returns a stored step result as plain JSON, without trailing whitespace or a `SignalResult` wrapper."""
     signal_result = SignalResult.of(stored)
     return signal_result.result if signal_result else stored.rstrip()
 

@@ -20,14 +20,14 @@ from chronosd.errors import MessageError
 from chronosd.task import State
 
 _LONG_S = 86_400
-"""The minimum age of the stream entries that are searched for waiting members.
+"""How long a task must have been in the stream before it is checked for a group that might expire.
 
 A healthy queue has no entries that old.
 """
 
 
 class Waiting(NamedTuple):
-    """A page of the ids of tasks that may be waiting members of groups."""
+    """A page of the ids of queued tasks that may belong to groups, which must not expire meanwhile."""
 
     ids: list[str]
     cursor: str
