@@ -19,18 +19,24 @@ KEPT_S: Final = 7 * 24 * 3600
 
 
 class Claims(NamedTuple):
-    """The checks of workflow records that one call of `claim_checks` has claimed."""
+    """The reply of `claim_checks`: the workflow records that this daemon is now to check."""
 
     scores: dict[str, str]
-    """The score that identifies each claim, keyed by the workflow's id."""
+    """Each claimed workflow's id, mapped to its score in the set of checks.
+
+    `schedule_check` needs the score.
+    """
     now: float
-    """The time of the claim, in Unix seconds by the server's clock."""
+    """When the daemon claimed these checks of workflow records, in Unix seconds by the server's clock."""
     scheduled: int
-    """The total number of checks that are scheduled in the queue."""
+    """The total number of the queue's workflow records that have a check scheduled."""
 
 
 def claim_checks(queue: QueueKeys, most: int) -> Command[Claims]:
-    """Claims up to ``most`` due checks of a queue's workflow records, requested checks first."""
+    """Reserves up to ``most`` of a queue's workflow records that are due for a check, for this daemon.
+
+    Checks that were requested because a child may have ended come before routine checks.
+    """
 
     def parse(reply: Any) -> Claims:
         pairs, now, scheduled = reply
@@ -40,20 +46,20 @@ def claim_checks(queue: QueueKeys, most: int) -> Command[Claims]:
 
 
 def schedule_check(queue: QueueKeys, root: str, at: float | None, claim: str = "") -> Command[None]:
-    """Ends the ``claim`` on a workflow's check, and schedules the next check no later than ``at``.
+    """Schedules the next check of the workflow record ``root``, no later than the Unix time ``at``.
 
-    ``at`` is in Unix seconds; 0 requests an immediate check, and None schedules none.
+    0 means at once, and None schedules none. ``claim`` is the score from `claim_checks`, to end that claim.
     """
     return call("schedule_check", (queue.workflows,), [root, claim, "" if at is None else f"{at:.3f}"])
 
 
 def count_requested_checks(queue: QueueKeys) -> Command[int]:
-    """Counts a queue's outstanding requests to check a workflow, each of which may wake a parent."""
+    """Counts a queue's workflow records that await an immediate check, because a child may have ended."""
     return redis_command("ZCOUNT", queue.workflows, "-inf", 0)
 
 
 def keep_record(namespace: Namespace, record: Record, seconds: int) -> list[Command[Any]]:
-    """Returns the commands that set the TTL of a workflow's record, and of its notes in other queues."""
+    """Returns the commands that set the TTL of a workflow's record, and of its hashes in other queues."""
     return [
         redis_command("EXPIRE", namespace.queue(name).workflow(record.id), seconds) for name in record.queues
     ]

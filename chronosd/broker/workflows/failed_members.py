@@ -50,6 +50,9 @@ def report_failures(queue: QueueKeys) -> Operation[float | None]:
 
 
 def report_failure(queue: QueueKeys, task_id: str, report: MemberDone | None) -> Command[None]:
-    """Removes a task from the set ``failed``, and reports it to its group if it is still a dead letter."""
+    """Reports a failed member to its group, and removes it from the set of unreported failures.
+
+    Nothing is reported without ``report``, or if the member is no longer archived.
+    """
     args = [task_id, *follow_words([report] if report else [])]
     return call("report_failure", (queue.failed, queue.task(task_id)), args)

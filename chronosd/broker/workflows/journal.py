@@ -19,13 +19,13 @@ from chronosd.broker.tasks.steps import Wait, note_field
 JOURNAL_NOTE: Final = note_field("journal")
 
 MAX_BYTES: Final = 32 * 1024
-"""The maximum size of the list of calls in a task's journal, in bytes.
+"""The maximum bytes for the names of steps and waits in the note that shows operators a task's calls.
 
-Each sleep writes the whole journal, and version 0.5 counts it towards its 512 KiB for the errors of steps.
+Each sleep rewrites that note, and version 0.5 counts it towards its limit of 512 KiB for step errors.
 """
 
 _CHILD_BYTES: Final = 40
-"""The bytes that each call in the journal reserves for its child's id and the punctuation."""
+"""The bytes of `MAX_BYTES` that each listed call reserves for a child's id and JSON punctuation."""
 
 _MAX_WAITS: Final = 20
 
@@ -44,7 +44,7 @@ class Journal(NamedTuple):
     last: str = ""
     """The name of the last step or wait that the task called before its latest sleep."""
     since: float | None = None
-    """When the task first slept after the call ``last``, in Unix seconds."""
+    """When the task first slept after its most recent step or wait (``last``), in Unix seconds."""
     waits: tuple[str, ...] = ()
     """The names of the task's unfinished waits, so that lua/read_waits.lua need not search for them.
 
@@ -53,7 +53,7 @@ class Journal(NamedTuple):
 
     @classmethod
     def of(cls, stored: bytes | None) -> Self:
-        """Parses the journal's field of a task's hash; the journal is empty if the field is invalid."""
+        """Parses the note that lists a task's steps and waits; returns an empty journal if it is invalid."""
         try:
             note = orjson.loads(stored or b"")
             calls = {name: str(child) for name, child in note["calls"].items()}
@@ -62,7 +62,9 @@ class Journal(NamedTuple):
             return cls()
 
     def fields_after(self, calls: Sequence[str], waits: Mapping[str, Wait], now: float) -> dict[str, bytes]:
-        """Returns the hash fields that update the journal when the task sleeps; empty if nothing changes.
+        """Returns the hash fields that update the list of a task's steps and waits when the task sleeps.
+
+        The list is for operators. The result is empty if nothing changes.
 
         Args:
             calls: the names of the steps and waits that the attempt has called.
@@ -80,8 +82,9 @@ class Journal(NamedTuple):
         return {} if journal == self else {JOURNAL_NOTE: orjson.dumps(journal._asdict()) + b"\n"}
 
     def waiting_since(self, names: Sequence[str]) -> float | None:
-        """Returns the time since which the task has been sleeping in the waits ``names``, in Unix seconds.
+        """Returns since when the task has been sleeping in the waits ``names``, in Unix seconds.
 
-        The result is None if the journal has none of them, because an earlier version has continued the task.
+        The result is None if none of these waits was recorded, because an older chronosd has run the task
+        since.
         """
         return self.since if any(name == self.last or name in self.calls for name in names) else None

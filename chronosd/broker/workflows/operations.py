@@ -29,9 +29,9 @@ def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None
     """Returns the status of the workflow to which an id belongs. Raises TaskNotFound, BrokerError.
 
     Args:
-        scan: whether to scan all keys if the workflow has no record and a backlog may hide its tasks. By
-            default they are scanned, unless its record and all visible tasks are gone, as they are soon after
-            it has finished.
+        scan: whether to scan all Redis keys if no workflow record is found, and a queue is too long to search
+            fully. By default, the scan is skipped only for a workflow that seems to have finished: it once
+            had a record, and no task was found.
     """
     if record := (yield from find_record(namespace, checked_workflow_id(any_id))):
         reading = yield from read_record(namespace, record, is_brief=False)
@@ -48,11 +48,10 @@ def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None
 def cancel_workflow(
     namespace: Namespace, any_id: str, *, force: bool = False, then: Afterwards = no_successor
 ) -> Operation[int]:
-    """Cancels the unfinished tasks of a workflow, and returns their number. Dead letters are kept.
+    """Cancels the unfinished tasks of the workflow to which an id belongs, and returns their number.
 
-    Cancelling only the stored tasks would not catch a fast chain. Each of the workflow's queues therefore
-    first gets a mark, after which lua/parts/follow.lua stores none of its tasks. A finished workflow is left
-    unchanged.
+    Dead letters are kept, and a finished workflow is unchanged. To catch a fast chain, each queue first gets
+    a key that blocks the workflow's later tasks. ``then`` is the caller's ``on_dead_letter`` setting, if any.
 
     Raises TaskNotFound, BrokerError; TaskActive, after all else is done, if a task could not be cancelled.
     """
@@ -79,7 +78,7 @@ def cancel_recorded(
 ) -> Operation[int]:
     """Cancels the unfinished tasks of the workflow with this record, and returns their number.
 
-    See `cancel_workflow` for the details and the errors.
+    ``then`` is the caller's ``on_dead_letter`` setting, if any. See `cancel_workflow` for the errors.
     """
     if (yield from read_record(namespace, record, is_brief=True)).state in ("finished", "failed"):
         return 0

@@ -41,7 +41,7 @@ from chronosd.errors import BrokerRefused, MessageError
 from chronosd.task import State
 
 _MAX_LISTED: Final = 20
-"""The size of the largest group whose members are read one by one with ``is_brief``.
+"""The largest group whose members are still read one by one when only a brief status is requested.
 
 The unfinished members of a larger group are only counted.
 """
@@ -126,10 +126,10 @@ def read_result(
 def read_results(
     queue: QueueKeys, root: str, ids: Sequence[str], noted: Container[str]
 ) -> Command[list[bytes | None]]:
-    """Reads the results of a workflow's tasks, for as many of ``ids`` as fit into one reply.
+    """Reads the results of tasks of the workflow ``root``, for as many of ``ids`` as fit into one reply.
 
-    For a task in ``noted``, the item is the base64 result from the workflow's notes; otherwise it is the
-    task's message. It is None for a task that is gone.
+    ``noted`` has the ids whose results are kept in the workflow's hash; their items are the results in
+    base64. Any other item is the task's message, or None if the task is gone.
     """
     words = [word for task_id in ids for word in (task_id[36:], "1" if task_id in noted else "")]
     return call("read_results", (queue.workflow(root),), [queue.task_prefix, root, BATCH_BYTES, *words])
@@ -201,7 +201,7 @@ class _Reader:
                 yield count, partial(self._add_count, index, ids, left)
 
     def awaited_members(self) -> Iterator[_Read]:
-        """Yields the reads that ask each open group whether it waits for archived or deleted members."""
+        """Yields the reads that ask each unfinished group if it waits for archived or deleted members."""
         facts = self.facts
         for stage in self._record.stages:
             if stage.callback is None or stage.group_id not in facts.open_groups:

@@ -20,11 +20,11 @@ from chronosd.broker.keys import check_name
 from chronosd.errors import MessageError
 
 CHILD_RETENTION_S: Final = 86_401
-"""The retention given to a child's last task that has none, so that any worker stores its result.
+"""The retention for a child workflow's last task, if the application has set none.
 
-The extra second distinguishes it from a retention of one day that the application has set:
-lua/parts/children.lua recognizes this value, and keeps only the result. A message has no field for this,
-because it must remain readable for chronos-go.
+It makes every worker, even of chronos-go, store the result. The extra second distinguishes it from an
+application's own retention of one day: lua/parts/children.lua recognizes this value, and keeps only the
+result. A new message field would be unknown to chronos-go.
 """
 
 _EMPTY: Final = "00000000-0000-8"
@@ -41,8 +41,8 @@ A task is an index into a list of kinds and queues. A chain is a list, and a gro
 def new_workflow_id(*, is_child: bool = False, spans_nodes: bool = False, is_empty: bool = False) -> str:
     """Returns a new id for a workflow with a record: a random UUID of version 8.
 
-    The free bits of its variant encode ``is_child`` and ``spans_nodes``, so that scripts know which notes to
-    write without reading the record.
+    Its variant bits encode ``is_child`` and ``spans_nodes``, so that scripts know both without reading the
+    record. ``is_empty`` gives it the fixed prefix of a group without tasks.
     """
     random = str(uuid4())
     start = _EMPTY if is_empty else f"{random[:14]}8"
@@ -50,7 +50,7 @@ def new_workflow_id(*, is_child: bool = False, spans_nodes: bool = False, is_emp
 
 
 def spans_nodes(any_id: str) -> bool:
-    """Whether the id of a workflow with a record says that it uses several queues on a cluster."""
+    """Whether a workflow uses several queues on a cluster, as `new_workflow_id` has encoded in its id."""
     return any_id[19:20] in ("a", "b")
 
 
@@ -80,7 +80,10 @@ class Stage:
     """
 
     lanes: Sequence[Sequence[PlannedTask]]
-    """The tasks of each member of the stage: one task, or several in order if the member is a chain."""
+    """The tasks that run in parallel, as one list per member.
+
+    A list has several tasks if the member is a chain.
+    """
     callback: PlannedTask | None = None
     allows_failures: bool = False
 
@@ -146,9 +149,9 @@ class Record:
 
     @property
     def checked_in(self) -> str:
-        """The queue whose daemons regularly check this workflow: its parent's queue, or else its home.
+        """The queue whose daemons check this workflow's record: its parent's queue, or else its home.
 
-        A child's own queues may be served only by chronos-go.
+        The parent's queue is used because no chronosd daemon might serve the child's own queues.
         """
         return self.parent.queue if self.parent else self.home
 

@@ -36,15 +36,16 @@ from chronosd.errors import InvalidTask, MessageError
 from chronosd.task import State
 
 LINKS: Final = 1000
-"""The number of a chain's links whose ids are probed in a search for a workflow."""
+"""How many positions of a chain a search tries, by looking up the ids ``ROOT:0``, ``ROOT:1`` and so on."""
 
 _TRIES: Final = 3  # queues are read one after another, and a chain may move to one that was just read
 
 
 def find_workflow(queue: QueueKeys, root: str, links: int = 0, record: str = "+") -> Command[list[Any]]:
-    """Searches one queue for the tasks, open groups and follow-ups of the workflow ``root``.
+    """Searches one queue for the tasks, unfinished groups and follow-ups of the workflow ``root``.
 
-    lua/find_workflow.lua describes the arguments and the reply.
+    ``links`` chain positions are looked up by id. ``record`` is the cursor of the follow-ups. See
+    lua/find_workflow.lua.
     """
     return call("find_workflow", (queue.stream, *queue.sets), [queue.task_prefix, root, links, record])
 
@@ -71,10 +72,10 @@ def scan_keys(namespace: Namespace, any_id: str) -> Operation[Search]:
 def search_queues(
     namespace: Namespace, any_id: str, links: int = 0, scanned: dict[str, FoundTask] | None = None
 ) -> Operation[Search]:
-    """Searches all queues for the tasks of a workflow without a record.
+    """Finds the tasks of a workflow that has no record, by searching all queues.
 
-    ``links`` is the number of a chain's links at which short queues are probed for groups, in addition to the
-    groups that the found tasks name. ``scanned`` holds the tasks that a scan has already found.
+    ``links`` is how many positions of a chain to look up by id, to find groups without a stored member.
+    ``scanned`` has the tasks that `scan_keys` has found.
     """
     for _ in range(_TRIES):
         search = Search(namespace, checked_workflow_id(any_id))
@@ -100,11 +101,11 @@ class Search:
 
     @property
     def may_have_missed(self) -> bool:
-        """Whether a backlog may hide unfinished tasks of the workflow."""
+        """Whether the search may have missed unfinished tasks, because a queue was too long to list."""
         return self._has_backlog and not self.found.is_whole
 
     def queues_to_mark(self) -> set[str]:
-        """Returns the names of the queues that must be marked to cancel the workflow.
+        """Returns the names of the queues in which a cancellation must block the workflow's later tasks.
 
         These are the queues that have or will have its tasks, or all queues if the search may have missed
         some.
@@ -143,7 +144,7 @@ class Search:
                 found.tasks.setdefault(text(task_id), task)
 
     def read_details(self) -> Operation[None]:
-        """Reads the messages that did not fit into the search's replies, and the members of open groups."""
+        """Reads the found tasks' missing messages, and the members for which each group still waits."""
         tasks, namespace = self.found.tasks, self._namespace
         unread = {task_id: task.queue for task_id, task in tasks.items() if task.message is None}
         for name in set(unread.values()):

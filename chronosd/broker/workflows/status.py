@@ -40,8 +40,8 @@ def checked_workflow_id(any_id: str) -> str:
 def position_of(task_id: str) -> tuple[int, bool, int, int]:
     """Returns a task's position in its workflow, which is parsed from its id.
 
-    The tuple is (link in the chain, is a callback, index in its group, link in that member's chain). The
-    first item is 0 if it does not apply, and the last two are -1.
+    The tuple is (link in the chain, is a callback, index in its group, link in that member's chain). For
+    example, ``ROOT:2`` gives ``(2, False, -1, -1)``. Outside a chain, the first item is 0.
     """
     match = _ID.fullmatch(task_id)
     assert match is not None

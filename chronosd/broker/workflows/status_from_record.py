@@ -34,7 +34,7 @@ class Facts:
     """
     open_groups: set[str] = field(default_factory=set)
     awaited: set[str] = field(default_factory=set)
-    """The ids of the archived or deleted members for which an open group still waits.
+    """The ids of the archived or deleted members that still block their group's callback.
 
     Members whose report to the group is already on its way are excluded.
     """
@@ -50,16 +50,20 @@ class Facts:
     has_follow_ups: bool = False
     """Whether the workflow's queues hold follow-ups for other cluster nodes, so a task may be in transit."""
     arrived: set[str] = field(default_factory=set)
-    """On a cluster, the ids of the tasks that had reached their node before their state was read."""
-    counted: Counter[int] = field(default_factory=Counter)
-    """The number of unfinished tasks in each large stage, keyed by the stage's index.
+    """The ids of the tasks that are known to be no longer in transit between the nodes of a cluster.
 
-    These tasks were only counted, not read, so they appear as ended.
+    Their arrival was recorded before their states were read.
+    """
+    counted: Counter[int] = field(default_factory=Counter)
+    """The number of unfinished tasks in each large group, keyed by its index in `Record.stages`.
+
+    Such tasks are counted instead of read, so `Reading` labels them as ended.
     """
     behind_counted: int = 0
-    """The number of tasks that follow, in their chains, the unfinished tasks that were only counted.
+    """The number of tasks that are still to come in the member chains of large groups.
 
-    They also appear as ended, unless they may be in transit.
+    They follow the tasks in ``counted``. `Reading` labels them as ended too, unless ``has_follow_ups`` is
+    set.
     """
 
 
@@ -73,7 +77,7 @@ class Failure(NamedTuple):
 
 
 class Reading:
-    """The status of a workflow at one point in time, derived from its record and the stored facts."""
+    """The status of a workflow at one point in time, derived from its record and the states of its tasks."""
 
     def __init__(self, record: Record, facts: Facts) -> None:
         self.record, self.facts = record, facts
@@ -132,7 +136,7 @@ class Reading:
     def workflow(self) -> Workflow:
         """Returns the status as a public `Workflow`.
 
-        All tasks must have been read, and none merely counted as in a brief reading.
+        It needs the state of every task, so the workflow must have been read with ``is_brief=False``.
         """
         errors, states = self.facts.errors, self.facts.states
         parts = {
@@ -181,7 +185,7 @@ class Reading:
             self.labels[task.id] = label
 
     def _behind(self, earlier: Iterable[str]) -> str:
-        """Returns the state label of a missing task that directly follows tasks with these labels."""
+        """Infers the state of a task that is not stored from the states of the tasks just before it."""
         unfinished = set(earlier) - SUCCEEDED
         if not unfinished and not self.facts.has_follow_ups:
             return "ended"
@@ -190,10 +194,10 @@ class Reading:
         return "waiting" if unfinished else "pending"
 
     def _has_closed(self, stage: Stage, has_begun: bool, is_passed: bool) -> bool:
-        """Whether a stage's group has stored its callback, and no longer depends on its members.
+        """Whether a group has stored its callback, and so no longer depends on its members.
 
-        A missing set of members does not prove that, because the set may have expired while a dead letter
-        blocked the group.
+        ``has_begun`` means that the workflow has reached the group, and ``is_passed`` that later tasks have
+        begun. A missing set of members proves nothing, as it may have expired.
         """
         if not stage.callback or not has_begun or stage.group_id in self.facts.open_groups:
             return False
@@ -213,7 +217,10 @@ class Reading:
                 self.lost.append(task)
 
     def _ends(self, index: int, has_closed: bool) -> set[str]:
-        """Returns the state labels at the end of the stage ``index``, on which the next stage depends."""
+        """Returns the states on which the tasks after the stage ``index`` depend, such as ``{"waiting"}``.
+
+        It is empty if a group has stored its callback (``has_closed``).
+        """
         stage = self.record.stages[index]
         if has_closed:
             return set()

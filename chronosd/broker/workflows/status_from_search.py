@@ -32,12 +32,12 @@ class FoundTask:
 
 @dataclass(slots=True)
 class FoundWorkflow:
-    """The tasks and open groups that a search has found of a workflow without a record."""
+    """What a search has found of a workflow that has no record: its tasks, and its unfinished groups."""
 
     id: str
     tasks: dict[str, FoundTask] = field(default_factory=dict)
     open_members: dict[str, Collection[str]] = field(default_factory=dict)
-    """The ids of the members that each open group waits for, keyed by the group's id."""
+    """The ids of the members that each unfinished group still waits for, keyed by the group's id."""
     is_moving: bool = False
     """Whether a daemon has yet to deliver a follow-up or to report a failure."""
     is_cancelled: bool = False
@@ -109,7 +109,10 @@ class FoundWorkflow:
                     yield WorkflowPart(link_id, state, link.get("kind", ""), link.get("queue", ""))
 
     def _not_stored(self, known: Collection[str]) -> Iterator[WorkflowPart]:
-        """Yields the tasks that the ``known`` task ids imply: earlier links, and other members of groups."""
+        """Yields the missing tasks whose existence follows from the ``known`` ids.
+
+        For example, ``ROOT:2`` implies ``ROOT:0`` and ``ROOT:1``; likewise for a group's members.
+        """
         counts: dict[str, int] = {}  # keyed by the id's prefix before the number
         taken = set[str]()
         for task_id in known:
@@ -128,7 +131,7 @@ class FoundWorkflow:
 
 
 def _linked(after_id: str, links: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yields the id and the link of each task in ``links``, the rest of the chain after ``after_id``."""
+    """Yields the id and description of each task in ``links``, numbering them on from ``after_id``."""
     chain_id, _, index = after_id.rpartition(":")
     for number, link in enumerate(links, int(index) + 1) if index.isdigit() else ():
         members = link.get("group") or ()

@@ -31,9 +31,9 @@ class ParentWait(Enum):
     ASLEEP = auto()
     """The parent sleeps until the child has ended."""
     LATER = auto()
-    """The parent is not sleeping for the child, but will read its result, or may do so after a rerun."""
+    """The parent is not sleeping for the child now, but will read the result later, or may if it is rerun."""
     NONE = auto()
-    """The parent needs nothing from the child: it has the result, or is gone, completed or restarted."""
+    """The parent no longer needs the child: the parent has the result, or is gone, completed or restarted."""
 
 
 def read_parent_wait(namespace: Namespace, parent: Parent, root: str) -> Command[ParentWait]:
@@ -86,8 +86,8 @@ def send_signal(
 def read_signal(queue: QueueKeys, task_id: str, name: str, *, is_last: bool) -> Command[bytes | None]:
     """Reads the JSON of a task's signal; None if the signal has not arrived.
 
-    With ``is_last``, a missing signal is stored and returned as ``null``, so that a later signal is rejected
-    as too late.
+    ``is_last`` marks the final read, after the wait has timed out. A missing signal is then stored and
+    returned as ``null``, so that a later signal is rejected as too late.
     """
     return call("read_signal", (queue.task(task_id),), [signal_field(name), "1" if is_last else ""])
 
@@ -106,14 +106,17 @@ def read_next_signal(queue: QueueKeys, task_id: str, name: str, position: int) -
 
 
 def drop_signal(queue: QueueKeys, task_id: str, name: str, value: bytes, position: int = 1) -> Command[None]:
-    """Deletes a signal's value if it still equals ``value``, so that another is accepted. Idempotent."""
+    """Deletes a signal's value number ``position`` if it equals ``value``, so that a sender can replace it.
+
+    Idempotent.
+    """
     return call("drop_signal", (queue.task(task_id),), [signal_field(name, position), value])
 
 
 def read_single_result(queue: QueueKeys, root: str) -> Command[bytes | None]:
-    """Reads the JSON result of a child that consists of one task in its parent's queue.
+    """Reads the JSON result of the child ``root``, if that child is a single task in its parent's queue.
 
-    The result is None unless the child's record has a note of it.
+    The result is None for any other child, and if the workflow's hash has no copy of the result.
     """
 
     def parse(reply: Any) -> bytes | None:
@@ -124,9 +127,9 @@ def read_single_result(queue: QueueKeys, root: str) -> Command[bytes | None]:
 
 
 def read_end(namespace: Namespace, record: Record) -> Operation[float | None]:
-    """Returns when a finished child's last task ended, in Unix seconds by the server's clock.
+    """Returns when the last task of a finished child workflow ended, in Unix seconds by the server's clock.
 
-    The result is None if no task has recorded that time, as with chronos-go and release 0.4.
+    The result is None if no task has recorded that time, as with chronos-go and version 0.4.
     """
     keys = [namespace.queue(name).workflow(record.id) for name in record.queues]
     times: list[bytes | None] = yield from send_all([redis_command("HGET", key, "ended") for key in keys])
