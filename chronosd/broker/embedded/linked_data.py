@@ -34,18 +34,21 @@ _CHUNK_BYTES = 1 << 20
 
 
 class LinkedData:
-    """Maintains the hard links between a server's data folder and a state directory that was moved away."""
+    """Keeps a state directory current through hard links after a deployment has moved it, for a rollback."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._moved_fd: int | None = None
-        """A descriptor of the state directory that was moved last, which survives further renames."""
+        """A descriptor of the state directory that a deployment last moved away.
+
+        It stays valid after renames.
+        """
         self.note_fd: int | None = None
 
     def claim(self) -> None:
-        """Locks the data folder's ``move-note`` file, if there is one, to claim the data for this server.
+        """Locks the data folder for this server, if a moved state directory has hard links to its files.
 
-        Raises ChronosError if the data is outdated or in use by a server in another directory; OSError.
+        Raises ChronosError if a server in another directory uses the data, or has newer data; OSError.
         """
         if self.note_fd is not None and not is_at(self.note_fd, self._folder / NOTE):
             self._close_note()
@@ -55,11 +58,11 @@ class LinkedData:
                 self.note_fd = _lock_note(self._folder)
 
     def adopt(self) -> None:
-        """Creates the data folder of a directory that was moved, by copying the hard links left in it.
+        """Takes over the data when a server starts in a moved state directory, as after a rollback.
 
-        The other directory's data is marked as outdated. The files are copied, because ``cp`` would refuse to
-        copy one directory over the other if both had hard links under the same names. Raises ChronosError if
-        the data is outdated or in use; OSError.
+        The hard links there are copied into a new data folder, and the previous server's data is marked as
+        outdated. Renamed links would make ``cp`` refuse to copy one directory over the other. Raises
+        ChronosError if the data is outdated or in use; OSError.
         """
         links = self._folder.with_name(LINKS)
         if (links / NOTE).exists():
@@ -81,10 +84,10 @@ class LinkedData:
             shutil.rmtree(copy, ignore_errors=True)
 
     def mark_outdated(self, moved: Path | None) -> None:
-        """Marks the data in moved directories as outdated, because the server continues in a copy.
+        """Marks the data in moved state directories as outdated, so that no server starts on it.
 
-        This covers the folder that is already linked, and the newly ``moved`` data folder, which is also
-        renamed so that `link` can fill it. Raises OSError.
+        The server continues in a copy at its configured path. ``moved``, the data folder that was just moved
+        away, is also renamed for `link`. Raises OSError.
         """
         self._write_note()
         if moved is None:
@@ -101,9 +104,9 @@ class LinkedData:
                 self._moved_fd = os.open(moved.parent, os.O_RDONLY | os.O_CLOEXEC)
 
     def link(self, current: Path) -> None:
-        """Replaces the moved directory's data with hard links to the files in ``current``.
+        """Fills the moved state directory with hard links to the server's data folder ``current``.
 
-        If that fails, the moved directory's data stays marked as outdated.
+        If that fails, the directory stays marked as outdated, as the caller has left it.
         """
         if self._moved_fd is None:
             return
@@ -125,10 +128,10 @@ class LinkedData:
             sync(links)
 
     def renew(self) -> None:
-        """Links the moved directory to the server's files again after the server has written a manifest.
+        """Renews the hard links in a moved state directory, after an AOF rewrite has replaced the files.
 
-        If the links cannot be renewed, that directory's data is marked as outdated. Raises ChronosError if
-        the data is outdated or in use; OSError.
+        If that fails, the moved directory is marked as outdated. Raises ChronosError if this server's own
+        data is outdated or in use; OSError.
         """
         if self.note_fd is None:
             return
@@ -162,8 +165,8 @@ class LinkedData:
 def _make_writable(*paths: Path) -> None:
     """Gives the owner write permission on the paths, ignoring errors.
 
-    This undoes a ``chmod -R a-w`` of the moved directory, which reaches the live files through the hard
-    links.
+    A deployment may run ``chmod -R a-w`` on an old state directory. That directory has hard links to the
+    server's files, so those become read-only too.
     """
     for path in paths:
         with suppress(OSError):  # the write that follows will report the error

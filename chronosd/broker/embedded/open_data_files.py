@@ -31,7 +31,7 @@ _OPEN_INCREMENT = re.compile(r"/appendonly\.aof\.(\d+)\.incr\.aof( \(deleted\))?
 class _Increment(NamedTuple):
     number: int
     link: Path
-    """The path in ``/proc`` of the server's descriptor, which can be opened even if the file is deleted."""
+    """The ``/proc/PID/fd`` path of an append-only file that the server has open, even a deleted file."""
 
 
 class OpenDataFiles:
@@ -48,9 +48,9 @@ class OpenDataFiles:
         return self._manifest is not None
 
     def is_in(self, folder: Path) -> bool:
-        """Whether ``folder`` is the held folder itself, and still contains the same files that are held.
+        """Whether ``folder`` is the very folder that this object has open, with the same data files.
 
-        A copy of the folder that consists of hard links does not count, because it would miss a rewrite.
+        A copy made of hard links does not count, because the server would not create its next files there.
         """
         if self._manifest is None or self._folder_fd is None or not is_at(self._folder_fd, folder):
             return False
@@ -58,9 +58,9 @@ class OpenDataFiles:
         return all(is_at(file.fileno(), folder / name) for name, file in files.items())
 
     def follow(self, folder: Path, pid: int) -> bool:
-        """Updates the held files to a running server's current files, as after a rewrite.
+        """Opens a running server's current append-only files, if the server has switched to new files.
 
-        Returns False if files are held but are not in ``folder``.
+        Returns False if the files that this object keeps open are no longer in ``folder``.
         """
         if self.is_in(folder):
             return True
@@ -76,9 +76,9 @@ class OpenDataFiles:
         return not self.is_held
 
     def find(self) -> Path | None:
-        """Returns the folder to which the held files have been moved, or in which they still are.
+        """Returns the folder that now contains the data files that this object keeps open.
 
-        The result is None if a file has been deleted.
+        A deployment may have moved them. The result is None if a file has been deleted.
         """
         if not self._files:
             return None
@@ -88,7 +88,9 @@ class OpenDataFiles:
         return path.parent if path in files and all(map(os.path.exists, files)) else None
 
     def hold(self, folder: Path, pid: int | None = None) -> None:
-        """Opens the data files in ``folder`` and holds them instead of the current set, if they are complete.
+        """Opens the append-only files in ``folder`` and keeps them open, so that they survive a deletion.
+
+        They replace the previous files only if none is missing.
 
         Args:
             pid: the pid of the running server, which must be writing to these files.
@@ -111,10 +113,10 @@ class OpenDataFiles:
                 self._manifest, self._files, self._lines = manifest, files, [line[0] for line in listed]
 
     def catch_up(self, pid: int) -> None:
-        """Adds the server's newest increment to the held files, if a rewrite has opened it unnoticed.
+        """Opens the append-only file that the server now writes, if this object does not have it open yet.
 
-        That happens if the rewrite's manifest was deleted before it was read. Raises ChronosError if the held
-        files do not contain all of the running server's data; OSError.
+        An AOF rewrite begins a new file, which goes unnoticed if the list of files (the manifest) is deleted
+        first. Raises ChronosError if the open files do not contain all of the running server's data; OSError.
         """
         increment = max(_open_increments(pid))
         if _is_last(self._files, increment):
@@ -127,11 +129,11 @@ class OpenDataFiles:
 
     @property
     def size(self) -> int:
-        """The total size of the held data files, in bytes."""
+        """The total size of the append-only files that this object keeps open, in bytes."""
         return sum(os.fstat(file.fileno()).st_size for file in self._files.values())
 
     def copy_to(self, folder: Path) -> None:
-        """Copies the held files into ``folder``, writes their manifest, and syncs everything to disk.
+        """Copies the open append-only files into ``folder``, lists them in a manifest, and syncs to disk.
 
         A repeated call copies only the data that has been appended since. Raises OSError.
         """

@@ -42,14 +42,17 @@ def find_all(directory: Path) -> list[Path]:
 
 
 def find_copied(directory: Path) -> list[Path]:
-    """Returns the pid files in ``directory`` that were copied from other directories. Raises OSError."""
+    """Returns the pid files that show that ``directory`` is a copy: they are named after another directory.
+
+    Raises OSError.
+    """
     return [path for path in find_all(directory) if path.name != own_name(directory)]
 
 
 def remove_copied(directory: Path) -> None:
-    """Deletes the pid files in ``directory`` that were copied from other directories.
+    """Deletes the pid files that show that ``directory`` was copied while a server was running.
 
-    If that fails, the next start merely repeats its warning.
+    If that fails, the next start merely warns again that the data may be outdated.
     """
     with suppress(OSError):
         for path in find_copied(directory):
