@@ -28,16 +28,17 @@ from typing import Any, NamedTuple
 from chronosd.ipc.costs import Costs
 
 _HEADROOM = 0.5
-"""The CPU load, in cores, that is allowed in addition to the cores that the worker uses.
+"""The margin, in cores, by which the limit of the CPU load exceeds the worker's measured CPU use.
 
-It lets tasks start beside one long computation, and keeps a core from idling between tasks.
+For example, the limit is 1.5 for a worker that uses one core. The margin lets tasks start beside one long
+computation, and keeps a core from idling between tasks.
 """
 
 _CROWD = 2.0
-"""The CPU load above the limit, in cores, at which tasks take several times as long as they would alone.
+"""How far one kind's CPU load must exceed the limit, in cores, to count as an overload.
 
-It must stay below 4 for each core, which is the load of dozens of computing tasks when the measured speed is
-at its lower bound.
+Its tasks then take several times as long as they would alone. The limit plus this value must stay below 4 per
+core, because `_measure_speed` makes the measured load level off there.
 """
 
 _MAX_EXCESS = 3.0
@@ -46,21 +47,22 @@ _MAX_EXCESS = 3.0
 _UNKNOWN_S = 0.5
 """The CPU time that is assumed for each task of a kind that has not run yet.
 
-A task that only waits looks the same as a task that will compute after its wait, so a lower value would start
-both types of task faster.
+A lower value would start I/O-bound tasks sooner, but would also admit too many tasks that first wait and then
+compute. At first the two look the same.
 """
 
 _SPREAD_S = 0.5
-"""The longest period over which the expected CPU time of a cheap task is spread.
+"""The longest period over which a new task is assumed to use its expected CPU time.
 
-Spreading lowers each task's share of the load, so that cheap tasks are fetched and started in batches.
+A task that needs 5 ms within this period counts as only 1 % of a core. Many cheap tasks can therefore be
+fetched and started at once.
 """
 
 _MIN_SPREAD_S = 0.05
 _BATCHED_S = 0.015
-"""The CPU time per task below which large batches speed tasks up.
+"""The CPU time per task below which it pays to fetch and start many tasks at once.
 
-Large batches of costlier tasks would only hold more memory.
+For costlier tasks, that would only take more memory.
 """
 
 _MEMORY = 0.9  # the share of its weight that a kind's average keeps when a task is added
@@ -115,25 +117,25 @@ class _Kind:
     cost_s: float
     is_exempt: bool
     weight: float = _GUESS_WEIGHT
-    """The total weight of the values that ``cost_s`` is the weighted average of."""
+    """How much evidence the average ``cost_s`` rests on. The larger it is, the less a new task counts."""
     running: int = 0
     load: float = 0.0
     oldest_s: float = 0.0
     """The age of the kind's oldest task, in the last sample that contained a task of the kind."""
     computed_s: float = 0.0
     lasted_s: float = 0.0
-    """The weighted sum of the durations of the kind's recent tasks; ``computed_s`` sums their CPU time.
+    """The total duration of the kind's ended tasks; ``computed_s`` is their total CPU time.
 
-    Unlike ``cost_s``, these sums contain no initial guess.
+    Both sums decay with each further task, so recent tasks count most. They contain only measurements.
     """
 
     @property
     def spread_s(self) -> float:
-        """The period after a task's start over which its expected CPU time is spread in the CPU load.
+        """The period after its start within which a task is assumed to use its expected CPU time.
 
-        It matters only if that CPU time is shorter than the period. It does not change the rate of starts,
-        only how many tasks run at once. Purely CPU-bound tasks last longer when more of them run. With a
-        period of a third of their duration, their number halves until two are left.
+        A longer period makes each task count as less load, so more tasks run at once; the rate of starts
+        stays the same. Except for very cheap kinds, the period is about a third of the tasks' recent
+        duration. Tasks that only slow each other down thus halve in number, until two are left.
         """
         if self.cost_s < _BATCHED_S:
             return _SPREAD_S
@@ -146,9 +148,9 @@ class _Kind:
         return min(self.cost_s / self.spread_s, 1.0)
 
     def learn(self, cpu_s: float, age_s: float) -> None:
-        """Adds a task's CPU time to the kind's average.
+        """Updates the kind's average CPU time with a task that has used ``cpu_s`` in ``age_s`` seconds.
 
-        A task that ends early has less weight, because it may have failed at once.
+        A task that lasted less than `_UNKNOWN_S` has less weight, because it may have failed at once.
         """
         weight = min(max(age_s / _UNKNOWN_S, _MIN_WEIGHT), 1.0)
         self.weight = _MEMORY * self.weight + weight
@@ -169,7 +171,7 @@ class _Task:
     cpu_s: float = 0.0
     """The task's CPU time so far, including its share of the work of other threads and child processes."""
     is_learnt: bool = False
-    """Whether the task was added to its kind's average CPU time while it was still running."""
+    """Whether the task's CPU time so far has already been included in its kind's average."""
     recent_s: float = 0.0
     recent_cpu_s: float = 0.0
     recent_children_s: float = 0.0
@@ -186,7 +188,10 @@ class _Task:
         return self.recent_cpu_s < min(self.recent_slices * _POLL_CPU_S, self.recent_s * _POLL_SHARE)
 
     def note(self, usage: Usage, shared_s: float, children: float) -> None:
-        """Adds the CPU use since the last call to the task's total and to its moving averages."""
+        """Adds the task's CPU use since the last call to its total and to its moving averages.
+
+        ``shared_s`` and ``children`` are its part of the work of other threads and of child processes.
+        """
         span_s = max(usage.age_s - self.seen.age_s, 0.0)  # an application's tests may freeze the clock
         cpu_s = usage.cpu_s - self.seen.cpu_s + shared_s
         children_s = span_s * min(children, 1.0)
@@ -199,9 +204,10 @@ class _Task:
         self.recent_slices = kept * self.recent_slices + usage.slices
 
     def estimate_demand(self, speed: float, *, is_gil_crowded: bool) -> float:
-        """Returns the share of a core, from 0 to 1, that the task currently wants.
+        """Returns the share of a core, from 0 to 1, that the task would use if nothing delayed it.
 
-        A task that polls counts as waiting, because it may be waiting for a task that has yet to start.
+        ``speed`` is the share that a computing task currently gets. CPU time spent in a polling loop is
+        ignored, because the task may be waiting for a task that has yet to start.
         """
         kind = self.kind
         wakes = self.recent_slices - self.recent_cpu_s * _PREEMPTIONS
@@ -214,9 +220,10 @@ class _Task:
 
 
 def _is_gil_crowded(tasks: Sequence[_Task], sample: Sample) -> bool:
-    """Whether tasks that run only in short bursts do so because each of them gets so little of the GIL.
+    """Whether these tasks, which run in short bursts, are competing for the GIL rather than polling.
 
-    Such tasks together fill a core. On a crowded host they cannot, but they still do more than just wake up.
+    That is assumed if they together fill a core. On a busy host they may not get a whole core, so it is also
+    assumed if the process is saturated and they use more CPU time than waking up takes.
     """
     work_s = sum(task.recent_cpu_s - task.recent_slices * _WAKE_CPU_S for task in tasks)
     return sum(task.share for task in tasks) >= _SATURATED or (sample.is_saturated and work_s > 0)
@@ -260,7 +267,10 @@ class CpuBudget:
         self._fills_one_core = False
         """Whether the worker's threads have recently wanted a whole core, and have not used more than one."""
         self.negligible: set[str] = set()
-        """The kinds that use so little CPU time that their tasks are counted only if a sample finds them."""
+        """The kinds that use so little CPU time that their tasks start without a check of the load.
+
+        Such a task adds to the load only once a measurement finds it running.
+        """
         self.load = 0.0
         self.limit = 1 + _HEADROOM
         self.tasks_per_core = [1.0] * queues
@@ -276,19 +286,21 @@ class CpuBudget:
 
     @property
     def sharing(self) -> int:
-        """The number of tasks that compute on the worker's one core.
+        """The number of CPU-bound tasks that compete for the single core to which the GIL limits them.
 
-        It is 0 if the worker has spare CPU time, or uses several cores.
+        It is 0 if the worker has spare CPU time, or uses several cores because its tasks release the GIL.
         """
         return round(self._demand) if self._fills_one_core else 0
 
     def admits(self, queue: int, kind: str) -> bool:
         """Whether there is CPU time for another task of this kind from this queue.
 
-        A cheap or unknown kind has a small allowance of its own, unless the total load is far above the
-        limit. The cheaper the kind, the further above the limit the load may be. One more core is allowed for
-        a kind that is not running yet, because the running tasks may be waiting for it, and for a task that
-        cannot wait.
+        Normally the load must be below the limit. There are three exceptions:
+
+        - A cheap or unknown kind may use half a core of its own, unless the load is far above the limit. The
+          cheaper the kind, the higher the load may be.
+        - A kind without a running task may exceed the limit by one core, because other tasks may wait for it.
+        - So may a queue whose tasks must start as soon as they are fetched, as under a rate limit.
         """
         known, excess = self._kind(kind), self.load - self.limit
         is_brief = known.is_exempt or known.cost_s <= _UNKNOWN_S
@@ -362,10 +374,10 @@ class CpuBudget:
         return self._kinds[name]
 
     def _share_out(self, sample: Sample) -> dict[_Kind, list[_Task]]:
-        """Records each task's CPU use, including its part of the shared work. Returns the tasks by kind.
+        """Records each task's CPU use from a sample, and returns the tasks grouped by kind.
 
-        The child processes of a task count for its whole kind, because the task may have started a process
-        pool that all tasks of the kind use.
+        The work of threads and processes that serve all tasks is divided among the tasks. A task's own child
+        processes count for its whole kind, because they may be a process pool that the whole kind uses.
         """
         by_kind: defaultdict[_Kind, list[_Task]] = defaultdict(list)
         children: defaultdict[_Kind, int] = defaultdict(int)
@@ -382,9 +394,10 @@ class CpuBudget:
         return by_kind
 
     def _learn_from_running(self, kind: _Kind, tasks: Sequence[_Task]) -> None:
-        """Adds the running tasks that have passed half their timeout to their kind's average CPU time.
+        """Updates a kind's average CPU time from its running tasks that have passed half their timeout.
 
-        Such tasks may not end until more tasks of their kind have started.
+        Waiting for their end could take too long: they may be waiting for further tasks of their kind, which
+        too high an estimate keeps from starting.
         """
         kind.oldest_s = max(task.seen.age_s for task in tasks)
         for task in tasks:
@@ -397,11 +410,10 @@ class CpuBudget:
         return kind.load >= self.limit + _CROWD
 
     def _publish(self, kind: _Kind) -> None:
-        """Updates the kind's membership in `negligible`, and stores its CPU cost for other workers.
+        """Stores a kind's CPU time per task for other workers, and notes whether that time is negligible.
 
-        Too many tasks at once may end the worker, by a timeout or for lack of memory, before any of them has
-        shown the true cost. The next worker must not repeat that, so a cautious cost is stored while the
-        overload lasts.
+        While the kind overloads this worker, a higher, cautious value is stored. The worker may be killed
+        before it has measured the true value, and its replacement must not start as many tasks again.
         """
         if kind.demand < _NEGLIGIBLE:
             self.negligible.add(kind.name)

@@ -18,7 +18,7 @@ _SAMPLING_SHARE_WHILE_EXHAUSTED = 0.05
 
 
 class CpuMonitor:
-    """Applies one worker's CPU budget to its runs, and samples their CPU use while they run.
+    """Lets a worker's sync tasks start only if there is CPU time, and samples their CPU use as they run.
 
     ``running`` is the live collection of the worker's running tasks.
     """

@@ -37,7 +37,10 @@ class Use(NamedTuple):
 
     now: int
     peak: int
-    """The highest use since the last measurement, as far as the kernel shows it; at least ``now``."""
+    """The highest memory use since the last measurement, as far as the kernel shows it.
+
+    It is never below the field ``now``.
+    """
 
 
 class _Files(NamedTuple):
@@ -122,10 +125,10 @@ class MemoryGauge:
         return Use(private, private + unseen)
 
     def counted_by_siblings(self) -> int:
-        """Returns the bytes in `use` that are shared with other workers, and that those workers count.
+        """Returns the bytes to subtract from `use`, so that pages shared by workers are counted only once.
 
-        Subtracting them makes the workers' sum include a preloaded application only once. The result is 0 if
-        the cgroups show their usage, because the sum is not needed then.
+        The workers' memory is summed for a cgroup that shows its limit but not its usage, and a preloaded
+        application must appear in that sum only once. Without such a cgroup, the result is 0.
         """
         if self._proc is not None:
             self._refresh(self._proc)
@@ -150,10 +153,9 @@ class MemoryGauge:
             self._read_sharing(proc)
 
     def _read_sharing(self, proc: Proc) -> None:
-        """Computes how much of this process's shared memory the other workers of its template count.
+        """Computes how many of this process's shared bytes are already included in its siblings' memory use.
 
-        The result does not depend on other pools. Reading it takes time in proportion to the size of the
-        process.
+        Other pools do not affect the result. The cost grows with the size of the process.
         """
         if any(self._is_fork(proc, child) for child in _children(proc, "self")):
             return  # the forked child would be mistaken for a worker
@@ -190,10 +192,10 @@ class MemoryGauge:
         return total
 
     def _unshared(self, proc: Proc, child: str, size: int, parent_bytes: int) -> int:
-        """Estimates the bytes of a child process that it does not share with its parent.
+        """Estimates how many of a child process's ``size`` bytes are not shared with its parent.
 
-        A fork shares its parent's pages until it writes to them, and each such write is a page fault. The
-        exact number is in ``smaps_rollup``, but reading that takes time in proportion to the process's size.
+        A fork copies a page when it first writes to it, so the estimate is one page per page fault, and at
+        least the excess over the parent's size. ``smaps_rollup`` is exact, but slow for a large process.
         """
         if (stat := self._flags_and_faults(proc, child)) is None:
             return 0

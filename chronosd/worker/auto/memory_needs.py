@@ -44,43 +44,46 @@ _LEAST = MIB / 32  # about the stack of a thread
 _PER_ROUND = 0.25
 _PER_TASK = 0.97
 _PER_TASK_AFTER_KILL = 0.997
-"""The share of a kind's peak estimate that remains with each ended task, after an out-of-memory kill.
+"""The factor by which a kind's peak memory estimate decays per ended task, after an out-of-memory kill.
 
-The estimate falls slowly, because the kill may have come from rare large tasks that happened to run together.
+The decay is slow, because the kill may have come from rare large tasks that happened to run together.
 """
 _MAX_CORRECTION = 3
-"""The most memory that is reassigned to an ended task from other kinds, as a multiple of its estimate.
+"""A cap on the freed memory that is attributed to an ended task, as a multiple of its estimated size.
 
-Other tasks may have released memory just when a small task ended.
+Other kinds' tasks may have freed memory just when a small task ended.
 """
 _UNCHANGED = 1.25
 _MIN_STEADY_S = 2.0
 _FADING_S = 4.0
 """The half-life of a kind's memory estimates while its tasks neither grow nor end.
 
-With this value, 64 small tasks that never end have started after 20 s in 512 MiB.
+As the estimates fall, more tasks may start. In 512 MiB, it takes 20 s to start 64 small, endless tasks.
 """
 _LEFTOVER_S = 10.0
-"""The half-life with which memory that ended tasks have left behind stops counting for their kind.
+"""The half-life of a kind's *leftover*: the memory that stays in use after its tasks have ended.
 
-It applies only if the allocator is trimmed regularly, because memory that survives a trim is not a free
-block.
+The leftover decays only if the allocator regularly returns its free blocks to the system. Whatever remains
+then is probably a cache, rather than free blocks that the next task will reuse.
 """
 _AFTER_KILL_S = 60.0
-"""The longest time for which a first out-of-memory kill keeps a kind's memory estimates from decaying."""
+"""A cap on how long a kind's memory estimates stay raised after its first out-of-memory kill.
+
+Each further kill may extend that time.
+"""
 
 
 def stored_needs(runtime: Path | None) -> Costs:
-    """Opens the shared table of the kinds' memory estimates in a runtime directory. Its sizes are in GiB."""
+    """Opens the file in ``runtime_dir`` in which workers share each kind's memory per task, in GiB."""
     return Costs(runtime and runtime / "needs")
 
 
 @dataclass(slots=True)
 class _Spread:
-    """The moving mean and variance of the memory sizes of a kind's recent tasks.
+    """The moving mean and variance of the memory per task, for a kind's recent tasks.
 
-    Tasks that end together show only their total, in which one large task looks like several of medium size.
-    The variance of the totals reveals such a task.
+    If several tasks end between two measurements, only their total is known. A rare large task disappears in
+    the mean, but still raises the variance.
     """
 
     weight: float = 0.0
@@ -110,7 +113,7 @@ class MemoryNeed:
     """How long the kind's estimates are kept from decaying while none of its tasks ends."""
     peak: float = 0.0
     peak_kept: float = _PER_TASK
-    """The factor by which the estimate ``peak`` is multiplied for each task that ends."""
+    """The factor by which ``peak``, the estimated memory of a large task, decays whenever a task ends."""
     spread: _Spread = field(default_factory=_Spread)
     largest: float = 0.0
     """The largest memory per task that this worker has measured. The next worker begins with this value."""
@@ -125,26 +128,26 @@ class MemoryNeed:
     left_alone: float = 0.0
     """The most memory that a task has left behind while it was the kind's only running task."""
     changed_at: float = 0.0
-    """The monotonic time at which the kind began to run, or at which one of its tasks last ended."""
+    """The monotonic time at which a task of the kind last ended, or started while none was running."""
     grown_to: float = 0.0
     grown_at: float = 0.0
-    """The monotonic time at which ``largest`` last rose significantly."""
+    """The monotonic time at which the largest measured memory per task last rose significantly."""
     has_ended: bool = False
     """Whether a task of the kind has ended in this worker."""
 
     @property
     def measured(self) -> float:
-        """The bytes that a task of the kind needs according to measurements alone, ignoring the guess."""
+        """The bytes that a task of the kind needs according to measurements, without any assumed size."""
         return max(self.share, self.peak)
 
     @property
     def size(self) -> float:
-        """The bytes that a task of the kind is estimated to need: the largest of the three estimates."""
+        """The bytes that a task of the kind is estimated to need: the maximum of guess and measurements."""
         return max(self.guess, self.share, self.peak, _LEAST)
 
     @property
     def next_size(self) -> float:
-        """The bytes that one more task is expected to allocate, beyond the leftover memory that it reuses."""
+        """The bytes that one more task is expected to allocate, apart from reusing earlier tasks' memory."""
         return max(self.size - self._next_leftover, _LEAST)
 
     @property
@@ -155,8 +158,8 @@ class MemoryNeed:
     def may_be_shared(self) -> bool:
         """Whether the kind's memory may be shared by all its tasks, like a loaded model.
 
-        This is assumed if the running tasks together hold only about as much as a single task has left
-        behind, and are not expected to add much.
+        The sign of this is that an earlier task, running alone, left about as much memory allocated as all
+        running tasks now hold together. They must also not be expected to allocate much more.
         """
         is_unchanged = self.left_alone / 2 < self.held < _UNCHANGED * self.left_alone - self.peak
         return is_unchanged and self.pending(self.size) < self.size / 2
@@ -170,7 +173,7 @@ class MemoryNeed:
         return now - self.changed_at < self.steady_s
 
     def add_task(self, now: float) -> None:
-        """Counts another task as running, and assigns it a share of the memory that ended tasks have left."""
+        """Counts another task as running, and assigns it part of the memory that ended tasks did not free."""
         if not self.running:
             self.changed_at = now
         self.running += 1
@@ -190,27 +193,27 @@ class MemoryNeed:
             self.running -= 1
 
     def note_end(self, age_s: float, now: float) -> None:
-        """Records the duration of a task that has ended.
+        """Records when a task ended and how long it took, to learn the kind's usual duration.
 
-        The task still counts as running until the next measurement.
+        It does not lower ``running``: `remove_tasks` does so when the memory is next measured.
         """
         self.changed_at = now
         self.steady_s = max(2 * age_s, _PER_TASK * self.steady_s, _MIN_STEADY_S)
 
     def note_held(self) -> None:
-        """Raises the estimates to the memory per task that running tasks hold or ended tasks have left."""
+        """Updates the kind's highest memory per task from the memory that is now attributed to the kind."""
         self.most_held = max(self.most_held, self.held)
         average = self.held / self.running if self.running else self._next_leftover
         self.share = max(self.share, average)
         self.largest = max(self.largest, average)
 
     def remove_tasks(self, count: int, released: float, of_others: float) -> None:
-        """Removes ``count`` ended tasks, and updates the estimates from the memory that they released.
+        """Stops counting ``count`` ended tasks, and learns their size from the fall in the worker's memory.
 
         Args:
-            released: the bytes that the tasks have released, which the caller has just subtracted from
-                ``held``.
-            of_others: further released bytes that had been counted for other kinds, probably by mistake.
+            released: the part of the fall, in bytes, that was attributed to this kind. The caller has already
+                subtracted it from ``held``, the kind's total.
+            of_others: a further part that was attributed to other kinds, but probably came from these tasks.
         """
         released_earlier = min(self.most_held - self.held, self.share)
         average = (self.held + released) / self.running
@@ -235,11 +238,11 @@ class MemoryNeed:
         self.most_held, self.has_ended = self.held, True
 
     def distrust_share(self) -> None:
-        """Demotes the measured average ``share`` to a guess, because it may be another kind's memory."""
+        """Treats the kind's measured memory per task as unconfirmed, since it may be another kind's."""
         self.guess, self.share = max(self.guess, self.share), 0.0
 
     def fade(self, span_s: float, now: float) -> None:
-        """Lowers the estimates if no task has ended for longer than usual, and none is still growing."""
+        """Lets the kind's memory estimates decay for ``span_s``, if its tasks neither end nor grow."""
         if self.largest > 1.05 * self.grown_to + MIB:
             self.grown_to, self.grown_at = self.largest, now
         fading_s = min(span_s, now - self.changed_at - self.steady_s, now - self.grown_at - _MIN_STEADY_S)
@@ -280,10 +283,10 @@ class MemoryNeeds:
         self.active.add(need)
 
     def distrust(self, killed: Reservation, *, for_memory: bool, free: int) -> None:
-        """Raises the memory estimates of a killed worker's running kinds to at least that of an unknown kind.
+        """Raises the memory estimates of the kinds that were running in a killed worker.
 
-        If the worker was killed for lack of memory, each kind begins with one task. It waits for the end of
-        that task for longer than the killed tasks had lived, because tasks may allocate late.
+        After a kill for lack of memory, they are so high that only one task of each kind starts. Tasks may
+        allocate late, so this lasts until that task ends, or has run longer than the killed tasks did.
         """
         for key, age_s in killed.kinds.items():
             need = self._of_key(key)
@@ -380,7 +383,7 @@ class MemoryNeeds:
         return self._by_key[key]
 
     def _store(self, need: MemoryNeed) -> None:
-        """Writes a kind's estimates to the shared table, so that they survive if the worker is killed."""
+        """Writes a kind's memory estimates to the file that workers share, so that they survive a kill."""
         self._table.set(f"{need.key} guess", need.guess / GIB)
         self._table.set(f"{need.key} largest", max(need.largest, need.share) / GIB)
         self._table.set(f"{need.key} steady", need.steady_s)

@@ -10,7 +10,10 @@ from __future__ import annotations
 from chronosd.worker.execution.run import Run
 
 _LAST_STAGE = 8
-"""The highest stage number. Attempts with more stored steps share it, since they are probably in a loop."""
+"""The number of stored steps from which a kind's attempts share one estimate of CPU time and memory.
+
+An attempt with that many steps is probably in a loop.
+"""
 
 
 def stage_of(run: Run) -> str:
