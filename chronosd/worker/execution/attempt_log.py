@@ -86,7 +86,10 @@ def _plain(text: str) -> str:
 
 
 def _add(run: Run, level: str, name: str, text: str, record: logging.LogRecord | None = None) -> None:
-    """Adds a line to a run's log, replacing any line that an earlier handler wrote for the same record."""
+    """Adds a line to a run's collected log.
+
+    If several logging handlers write the same ``record``, only the last line is kept.
+    """
     if len(text) > _HELD:
         text = mask(_plain(text))[:_HELD]
     line = time.time(), level, name, text, None if record is None else ref(record)
@@ -138,8 +141,8 @@ def _add_event(level: str, event: Mapping[str, Any], record: logging.LogRecord |
 def _event_text(event: Mapping[str, Any], *, with_objects: bool) -> str:
     """Formats a log event as its message, followed by its fields and its exception.
 
-    Without ``with_objects``, fields that are not scalars are omitted. That is meant for a record's ``extra``,
-    where a second ``repr`` could run a second query.
+    Unless ``with_objects`` is true, only scalar fields are included. The log has already called ``repr`` on
+    the objects in a record's ``extra``, and doing so again could repeat a database query.
     """
     message = event.get("event", "")
     text = str(message) if isinstance(message, str) else log.safe_repr(message)  # as the log shows it
@@ -160,7 +163,7 @@ def _event_text(event: Mapping[str, Any], *, with_objects: bool) -> str:
 
 @cache
 def watch_logging() -> None:
-    """Installs the hooks that collect attempts' lines from chronosd's log, and stream and file handlers."""
+    """Installs the hooks that collect what each attempt writes to chronosd's log or through ``logging``."""
     _before_emit(logging.StreamHandler, _tapped)
     _before_emit(BufferingHandler, _note_buffered)
     log.line_hooks.append(_add_event)
@@ -168,7 +171,10 @@ def watch_logging() -> None:
 
 
 def _before_emit(handler_class: Any, prepare: Callable[[Any, logging.LogRecord], Any]) -> None:
-    """Patches a logging handler class, so that ``emit`` runs on the handler that ``prepare`` returns."""
+    """Patches a logging handler class, so that ``emit`` uses ``prepare(self, record)`` as its ``self``.
+
+    ``prepare`` can thus substitute a proxy that captures the output.
+    """
     emit = handler_class.emit
 
     def prepared(self: Any, record: logging.LogRecord) -> None:
@@ -198,7 +204,7 @@ def _tapped(handler: Any, record: logging.LogRecord) -> Any:
 
 
 class _TappedHandler:
-    """A proxy for a logging handler during ``StreamHandler.emit``, whose stream also collects the line."""
+    """Stands in for a logging handler during ``emit``, so that its output is copied to the attempt's log."""
 
     def __init__(self, handler: Any, stream: _TappedStream) -> None:
         self._handler, self.stream = handler, stream

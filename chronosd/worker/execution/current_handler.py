@@ -13,11 +13,10 @@ _CURRENT = int(Cell.CURRENT)
 
 @types.coroutine
 def stepped(coroutine: Any, cells: memoryview[int], mark: int) -> Generator[Any, Any, Any]:
-    """Awaits a coroutine, and records its task on the board whenever the coroutine is executing.
+    """Awaits a handler's coroutine, and names its run on the board whenever the coroutine is executing.
 
     This tells the supervisor which task blocks the event loop or has crashed the process. ``mark`` is the
-    run's row on the board plus 1. The last record stays until the caller has turned the coroutine's result or
-    exception into an outcome.
+    run's row on the board plus 1. When the coroutine ends, the mark stays set, and the caller must clear it.
     """
     resume, value = coroutine.send, None
     while True:

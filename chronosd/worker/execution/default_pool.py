@@ -63,9 +63,10 @@ class DefaultPool(ThreadPoolExecutor):
             call.cancel()
 
     def abandon(self, task: Task[Any], deadline_at: float) -> None:
-        """Enlarges the pool by one thread for each call that an ended task has left running.
+        """Stops counting the calls that an ended task has left running in this thread pool.
 
-        The task must be in `calls`. ``deadline_at`` is the monotonic time of its timeout.
+        The pool gets an extra thread for each such call. The task must be in `calls`. ``deadline_at`` is the
+        monotonic time of the task's timeout, which `overdue` checks.
         """
         for call in self.calls[task]:
             if call.running():
@@ -75,7 +76,7 @@ class DefaultPool(ThreadPoolExecutor):
                     super().submit(lambda: None)  # only a submission starts a thread for the waiting calls
 
     def overdue(self, grace_s: float) -> Task[Any] | None:
-        """Returns an ended task that still has a call running ``grace_s`` after its deadline, if any."""
+        """Returns an ended task that still occupies a pool thread ``grace_s`` after its timeout, if any."""
         before = time.monotonic() - grace_s
         return next((task for deadline_at, task in self._abandoned.values() if deadline_at < before), None)
 

@@ -21,12 +21,12 @@ from typing import Any
 VARIABLE_NAME = "asgiref.local"
 
 owns_backends = ContextVar("chronosd_owns_backends", default=False)
-"""Whether an attempt may close the Django backends that it has inherited, since nothing else uses them."""
+"""Whether an attempt may close the worker's shared Django cache backends, as no other task is running."""
 
 imported_values: ContextVar[tuple[Any, ...]] = ContextVar("chronosd_imported_values", default=())
-"""The values that the application's imports have stored in any asgiref ``Local``.
+"""The values that the application has stored in any asgiref ``Local`` during import and start-up.
 
-A Django backend that is not among them ends with the attempt that has created it.
+A Django cache backend that is not among them is closed after the task that created it.
 """
 
 _BACKENDS = ("django.core.cache.backends.base.BaseCache", "django.tasks.backends.base.BaseTaskBackend")
@@ -44,10 +44,10 @@ def values_of(storage: Any) -> list[Any]:
 
 
 def without_unsafe_backends(storage: Any) -> Any:
-    """Copies the storage of an asgiref ``Local``, without the Django backends that attempts cannot share.
+    """Copies the storage of an asgiref ``Local``, omitting cache and task backends that are not thread-safe.
 
-    ``storage`` is the value of the ``Local``'s context variable. Django creates a missing backend when it is
-    used.
+    ``storage`` is the value of the ``Local``'s context variable. Django creates an omitted backend again at
+    first use, so each attempt gets its own.
     """
     if isinstance(storage, dict):
         return {name: value for name, value in storage.items() if _can_be_shared(value)}

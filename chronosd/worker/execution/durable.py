@@ -16,9 +16,10 @@ from chronosd.worker.execution.run import Run
 
 
 def enforce_cancellation(run: Run, task: Task[Any]) -> None:
-    """Opens the steps of a cancelled task that runs only to clean up, so that they enforce the cancellation.
+    """Makes sure that a cancelled task, which runs again only to clean up, still ends as cancelled.
 
-    If the steps were not open, a handler that returns before its first step would succeed.
+    `Steps` enforces that, but is normally created at the handler's first step. It is created here instead,
+    since a handler that returns before any step would otherwise succeed.
     """
     if run.stored and CANCELLED_NOTE in run.stored:
         task.stored = run.open()
@@ -49,10 +50,10 @@ async def wait_for_clean_ups(run: Run, task: Task[Any], cells: memoryview[int]) 
 
 
 def prepare_retry_if_overdue(run: Run, now_ns: int) -> None:
-    """Once a sync handler is past its timeout, forgets the unhandled errors of its steps.
+    """Deletes a timed-out sync handler's unhandled step errors, so that its retry runs those steps again.
 
-    The retry then calls those steps again. This cannot wait for the end of the attempt, because a stuck
-    thread is killed without an outcome.
+    The retry would otherwise replay the stored errors. They are deleted while the handler still runs, because
+    a stuck thread is killed together with its worker.
     """
     if run.opened is not None and now_ns - run.started_ns > run.handler.timeout * 1e9:
         steps, run.opened = run.opened(), None

@@ -21,10 +21,10 @@ from typing import Any
 import gevent.monkey
 
 _PACKAGES = ("click", "opentelemetry", "psutil", "pydantic", "redis", "structlog", "tempfile")
-"""The packages that the supervisor may have imported, in which unpatched locks and functions are replaced.
+"""The packages in which standard locks and blocking functions are replaced with gevent's versions.
 
-OpenTelemetry is listed because redis-py imports it. Other packages, such as profilers, may keep unpatched
-objects on purpose.
+The supervisor may have imported them before gevent's monkey patch; redis-py imports OpenTelemetry. Other
+packages, such as profilers, may keep unpatched objects on purpose.
 """
 _PATCHED = ("_thread", "queue", "select", "socket", "ssl", "threading", "time")
 
@@ -62,7 +62,7 @@ def _is_early(module_name: object) -> bool:
 
 
 class _Renewal:
-    """Replaces unpatched objects with gevent's, in the modules, classes and objects of `_PACKAGES`."""
+    """Swaps standard locks and functions for gevent's, in libraries imported before its monkey patch."""
 
     def __init__(self) -> None:
         self._known: dict[int, tuple[Any, Any]] = {
@@ -71,14 +71,14 @@ class _Renewal:
             for name, original in gevent.monkey.saved.get(source, {}).items()
             if callable(original) and hasattr(sys.modules[source], name)
         }
-        """Each visited object and its replacement, keyed by the object's id.
+        """Each object seen so far and its gevent counterpart (or itself), keyed by the object's id.
 
         The object is kept, so that its id is not reused.
         """
         self._has_threads = threading.active_count() > 1
         """Whether other threads are running, as under the launcher ``opentelemetry-instrument``.
 
-        Such threads may be using the existing locks, so the locks are then not replaced.
+        The libraries' locks are then not swapped for gevent's, because those threads may be using them.
         """
 
     def renew_attributes(self, owner: Any) -> None:

@@ -64,8 +64,8 @@ def outcome_before_steps(run: Run) -> Outcome:
 def survives_cancellation(run: Run, outcome: Outcome | None) -> bool:
     """Whether a sync handler's outcome is kept although its task was cancelled while the handler ran.
 
-    A success is kept. So are a sleep and a request for another attempt to clean up, because Redis then
-    cancels the task.
+    A success is kept. So are going to sleep and asking for a clean-up attempt, because the script that writes
+    these outcomes applies the cancellation itself.
     """
     if run.adapted and run.adapted.stopped:
         return True  # it has no outcome: another worker reports it
@@ -75,8 +75,8 @@ def survives_cancellation(run: Run, outcome: Outcome | None) -> bool:
 def _outcome_of_request(run: Run, task: Task[Any], frozen: Outcome | None) -> Outcome:
     """Returns the outcome of a handler that has raised after its task was cancelled.
 
-    ``frozen`` is the outcome that the task's steps have decided, if any. A sleep may be returned, which
-    lua/retry.lua then cancels.
+    ``frozen`` is the outcome that the task's steps have decided, if any. If the task was just going to sleep,
+    that outcome may be kept: lua/retry.lua stores the sleep, and then cancels the sleeping task.
     """
     if not isinstance(task.stored, Steps):
         return outcome_before_steps(run)

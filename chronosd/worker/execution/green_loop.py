@@ -38,7 +38,10 @@ class GreenSelector(gevent.monkey.get_original("selectors", "DefaultSelector")):
         super().__init__()
         self._on_pause = on_pause
         self.pause_s = 0.0
-        """The length of the event loop's last pause, while the loop keeps the thread to catch up; else 0."""
+        """How long other greenlets have just blocked the event loop, in seconds.
+
+        After such a pause, the loop briefly runs without yielding to them. The value then returns to 0.
+        """
         self.successor: gevent.Greenlet | None = None
         """The greenlet to which the event loop passes the thread next, before any other greenlet.
 
@@ -50,13 +53,13 @@ class GreenSelector(gevent.monkey.get_original("selectors", "DefaultSelector")):
 
     @property
     def is_behind(self) -> bool:
-        """Whether the event loop has yet to handle events that arrived during a pause, such as orders."""
+        """Whether other greenlets have blocked the event loop, so that orders may be waiting unread."""
         return time.monotonic() - self._handled_until > MAX_PAUSE_S
 
     def wait_for_loop(self) -> None:
         """Suspends the calling greenlet until the event loop has completed an iteration.
 
-        The greenlet resumes directly after that, before another greenlet can cause a new pause.
+        The greenlet resumes directly after that, before any other greenlet can block the thread.
         """
         self._waiting.append(gevent.getcurrent())
         gevent.get_hub().switch()
@@ -110,10 +113,10 @@ class GreenLoop(asyncio.SelectorEventLoop):
         super().__init__(self.selector)
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
-        """Creates an asyncio task; from Python 3.14, with the C class unless a task factory is set.
+        """Creates an asyncio task, bypassing nest_asyncio's task class on Python 3.14 and later.
 
-        nest_asyncio replaces ``asyncio.Task`` with a class in which, from Python 3.14, timeouts raise an
-        error.
+        nest_asyncio replaces ``asyncio.Task`` with a class in which timeouts fail on those versions. A task
+        factory is still respected.
         """
         if sys.version_info >= (3, 14) and self.get_task_factory() is None:
             return _asyncio.Task(coro, loop=self, **options)

@@ -12,7 +12,7 @@ from typing import Any
 from weakref import WeakSet
 
 hidden_tasks: ContextVar[WeakSet[asyncio.Task[Any]] | None] = ContextVar("chronosd_hidden", default=None)
-"""In an in-process worker, the set of its hidden asyncio tasks, which it must cancel itself at its end."""
+"""The asyncio tasks that an in-process worker hides from ``asyncio.all_tasks()``, and cancels at its end."""
 
 
 def hide(task: asyncio.Task[Any]) -> None:

@@ -16,10 +16,10 @@ from chronosd.worker.execution import flask_context, forks, sentry
 
 
 class Integrations:
-    """The hooks for Flask, Sentry and forked children that the executor calls around each attempt.
+    """Manages Flask's context and Sentry's scope for each attempt, and ends forks that leave the handler.
 
     Args:
-        is_in_process: the worker runs in the application's process, where no fork hook detects a child.
+        is_in_process: the worker runs in the application's process, and recognizes a fork by its pid.
     """
 
     def __init__(self, *, is_in_process: bool) -> None:

@@ -42,20 +42,23 @@ class AdaptedRun:
     """The state that an adapter keeps for a run of one of its tasks."""
 
     is_only: bool
-    """Whether this is the task's only run. It will not be repeated, so a lost lease does not interrupt it."""
+    """Whether the task is never repeated after a lost worker, as in Celery without ``acks_late``.
+
+    A lost lease then does not interrupt the run.
+    """
     outcome: Outcome | None = None
     """If set, the run's outcome, which overrides the outcome of the exception that the adapter raises."""
     stopped: tuple[Stop, str, str] | None = None
-    """The reason, detail and stack of an interruption that another worker must report, or else None.
+    """The reason, detail and stack of an interruption that Celery has yet to be told of; else None.
 
-    These are the last fields of `StoppedTask`. Such a run has no outcome.
+    The interrupted worker exits, so a new worker tells Celery. Such a run has no outcome.
     """
     subject: tuple[str, str] | None = None
-    """The adapted library's id and name of the task that this run has run or reported, for the history."""
+    """The id and name that Celery uses for the task that this run concerns, to be shown in the history."""
     ending: tuple[str, str] | None = None
-    """The outcome of the adapted library's task, and its result or error, for the history.
+    """How the Celery task ended, and its result or error, for the history.
 
-    It is None unless that task has run and leaves no dead letter.
+    It is set after a success, ``Ignore``, or an exception that the task lists in ``throws``.
     """
 
 
@@ -90,7 +93,10 @@ class Run:
     For this field, ``task_key`` and ``expires_at``, see `chronosd.broker.tasks.consume.FlowFacts`.
     """
     defaults: str = ""
-    """Marks for the arguments that the caller did not pass: see :mod:`chronosd.handlers.defaults`."""
+    """The names of the arguments that the producer filled in from defaults, separated by spaces.
+
+    In a workflow each name has a checksum: see :mod:`chronosd.handlers.defaults`.
+    """
     requeues: int = 0
     has_overrun: bool = False
     """Whether the task's last crash was a kill for exceeding its own timeout."""
@@ -105,25 +111,25 @@ class Run:
     is_cleaning_up: bool = False
     """Whether the task was cancelled during a step, and is cleaning up in this same attempt.
 
-    ``cancelled`` then shows only later stops.
+    ``cancelled`` is then reset, so that it can record a timeout or drain during the clean-up.
     """
     opened: ref[Steps] | None = None
-    """A weak reference to a sync handler's `Steps`, from their first use until the handler's timeout."""
+    """A weak reference to a sync handler's `Steps`, if any, until they have been told of a timeout."""
     is_reported: bool = False
     """Whether the task's failure has already been reported to the application's ``logging`` and Sentry."""
     dropped: bool = False
     """Whether the run's lease is lost, so that its outcome is not written."""
     thread: int = 0
-    """The number of the thread that is executing the run's sync handler; 0 before and afterwards."""
+    """The pool's number, from 1, for the thread that is executing the run's sync handler; else 0."""
     is_measured: bool = False
     """Whether ``concurrency: auto`` measures the run's CPU time.
 
     Brief runs are exempt, because reading the CPU time is a system call.
     """
     is_reserved: bool = False
-    """Whether ``concurrency: auto`` has reserved memory for the run.
+    """Whether ``concurrency: auto`` has reserved memory for the run, which must be released at its end.
 
-    Most runs of kinds that need little memory are only counted.
+    Most runs of kinds that need little memory skip the reservation.
     """
     thread_began_s: float | None = None
     """The CPU time that the run's thread had used when it entered the handler, if known."""
@@ -149,7 +155,10 @@ class Run:
 
     @property
     def cancelled_by(self) -> Cancelled | None:
-        """Why the run was cancelled, including a request for which it is now cleaning up; else None."""
+        """Why the run was cancelled, or None.
+
+        Unlike ``cancelled``, it stays set during the task's clean-up.
+        """
         return self.cancelled or (Cancelled.REQUEST if self.is_cleaning_up else None)
 
     def open(self) -> Steps:
@@ -164,9 +173,9 @@ class Run:
 time_limit: ContextVar[Callable[[Run], AbstractContextManager[object]]] = ContextVar(
     "time_limit", default=nullcontext
 )
-"""Holds a function that returns the context manager that an adapter enters around a task's own code.
+"""Holds a function that an adapter uses as ``with time_limit.get()(run):`` around a task's own code.
 
-In a green worker, that context manager starts the task's time limit. Elsewhere it does nothing.
+With ``greenlets: true``, this starts the task's time limit. Otherwise it does nothing.
 """
 
 

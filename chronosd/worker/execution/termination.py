@@ -21,9 +21,9 @@ from chronosd.handlers.outcome import Failed, from_exception
 from chronosd.linux import IS_UNIX
 
 _LOOP_S = 1.0
-"""How long a failed handler's thread waits for a blocked event loop to handle a possible SIGTERM."""
+"""How long a failed handler's thread waits for the main thread to handle a SIGTERM, the possible cause."""
 _SENDER_S = 0.5
-"""How much later than its child process the worker may receive a SIGTERM that is sent to all processes."""
+"""How long to wait for the worker's own SIGTERM, after a handler's subprocess has died of SIGTERM."""
 _POLL_S = 0.005
 _DIED_OF_SIGTERM = (-signal.SIGTERM, 128 + signal.SIGTERM)
 """The return codes that show a death by SIGTERM: directly, and as a shell reports it."""
@@ -58,11 +58,12 @@ def watch(loop: asyncio.AbstractEventLoop) -> None:
 def explains(error: BaseException, *, may_retry: bool) -> bool:
     """Whether a SIGTERM to all processes may have caused a handler's exception.
 
-    `SkipRetry` and `RetryIn` never count. On an event loop, this function does not wait for the signal, so
-    call `expect_signal` first.
+    `SkipRetry` and `RetryIn` never count. In a thread, this function may block briefly to wait for the
+    worker's own SIGTERM. On an event loop it cannot, so await `expect_signal` first.
 
     Args:
-        may_retry: False if ``max_retry`` is 0, or ``retry_on`` does not include this exception.
+        may_retry: whether the task's options allow a retry. If not, the exception counts only if it shows
+            that a subprocess died of SIGTERM.
     """
     if not (may_retry or _names_sigterm(error)) or not _has_started_processes():
         return False
@@ -72,9 +73,9 @@ def explains(error: BaseException, *, may_retry: bool) -> bool:
 
 
 async def expect_signal(error: BaseException) -> None:
-    """Waits briefly for this process's SIGTERM, if ``error`` shows that a child process died of that signal.
+    """Waits briefly for the worker to get SIGTERM too, if ``error`` shows that a subprocess died of it.
 
-    A cancellation only ends the wait.
+    If the calling asyncio task is cancelled, the wait ends without raising.
     """
     if _has_arrived or not _names_sigterm(error):
         return
@@ -100,10 +101,10 @@ def _has_started_processes() -> bool:
 
 
 def _wait_for_signal(error: BaseException) -> None:
-    """Blocks a handler's thread briefly, so that a SIGTERM that is on its way can be recorded.
+    """Blocks a failed handler's thread briefly, in case a SIGTERM for the worker is on its way.
 
-    A handler may notice the end of its child before the main thread has handled the signal. On an event loop,
-    this function returns at once.
+    A SIGTERM to all processes may kill a handler's subprocess before the worker has recorded the signal. On
+    an event loop, this function returns at once.
     """
     with contextlib.suppress(RuntimeError):  # no loop runs in this thread
         asyncio.get_running_loop()

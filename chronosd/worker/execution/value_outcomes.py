@@ -27,18 +27,17 @@ _log = log.get_logger("chronosd.worker")
 class ValueOutcomes:
     """Turns the values that handlers return into outcomes.
 
-    A value that is kept, or passed to a successor, is encoded, and its task is rejected if the value is not
-    JSON. Other values need not be JSON. Only the first such value of each kind is encoded, to warn if it is
-    not JSON.
+    A result that is stored, or passed on in a workflow, must be JSON, or the task is rejected. Other results
+    are discarded. The first discarded result of each kind is checked too, but only causes a warning.
     """
 
     def __init__(self) -> None:
         self.max_payload = 0
-        """The clients' ``max_payload``, which also raises the size limit of results."""
+        """The setting ``max_payload``. Results may be this large if it exceeds their usual size limit."""
         self.makes_previews = False
         """Whether a short preview of each result is stored in `Run.result_text`, for the history."""
         self._checked_kinds: set[str] = set()
-        """The kinds for which an unused result has already been checked for being JSON."""
+        """The kinds whose first discarded result has been checked, to warn if that result is not JSON."""
 
     def outcome_of(self, run: Run, value: Any) -> Outcome:
         """Returns the outcome of a handler that has returned a value other than None.
