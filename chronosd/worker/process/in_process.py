@@ -45,8 +45,8 @@ class InProcessWorker(Lifecycle):
     The supervisor's thread creates it, and calls `kill` and `poll`.
 
     Args:
-        link: the same object as ``spec.link``.
-        host: the application's event loop, which is left as it is; None for a new loop in a new thread.
+        link: the connection to the supervisor; it is ``spec.link``, with a more specific type.
+        host: the application's event loop, whose settings are not changed; None for a loop in a new thread.
 
     Raises OSError if the worker cannot be started now.
     """
@@ -68,7 +68,7 @@ class InProcessWorker(Lifecycle):
         self._context = contextvars.copy_context()
         self._context.run(hidden_tasks.set, self._tasks)
         self._main_task: asyncio.Task[int] | None = None
-        """The asyncio task that runs `_main`, from the worker's lifespan to its drain."""
+        """The asyncio task that runs the worker, from the application's start-up code to the drain."""
         self._has_ended = asyncio.Event()
         self._code: int | None = None
         self._handler_threads: Threads | None = None

@@ -54,7 +54,7 @@ def pause(worker: WorkerState, names: Collection[str]) -> None:
 def offer(worker: WorkerState, counts: Mapping[str, int]) -> None:
     """Records the supervisor's offer: how many tasks may start in each of the named queues.
 
-    These queues have limits or an index.
+    These queues have limits, or have tasks with keys or priorities, which a blocking read does not see.
     """
     for index, queue in enumerate(worker.queues):
         if queue.name in counts:
@@ -67,7 +67,10 @@ def offer(worker: WorkerState, counts: Mapping[str, int]) -> None:
 
 
 def note_awake(worker: WorkerState, names: Collection[str] | None, number: int) -> None:
-    """Records that the named queues are awake and all others are asleep; None means that all are awake."""
+    """Records that the named queues are awake and all others are asleep; None means that all are awake.
+
+    ``number`` is the order's sequence number, which reveals a missed order.
+    """
     awake = set(names or ())
     asleep = {i for i, queue in enumerate(worker.queues) if names is not None and queue.name not in awake}
     if worker.picker.note_sleep(asleep, number, time.monotonic()):
@@ -77,8 +80,8 @@ def note_awake(worker: WorkerState, names: Collection[str] | None, number: int) 
 def lose_entries(worker: WorkerState, entries: NamedEntries, *, was_fresh: bool) -> None:
     """Drops the runs whose leases are lost: async handlers are cancelled, and outcomes are not written.
 
-    With ``was_fresh`` the leases had not expired, so Redis may have lost the tasks. A started run is then
-    dropped only if its task still exists (`lose_known`).
+    ``was_fresh`` means that the leases vanished before they expired, so Redis may have lost data. A started
+    run then continues if its task is gone from Redis, since no other worker can repeat it.
     """
     running: list[Run] = []
     for key, run in _find(worker, entries):
@@ -105,9 +108,9 @@ def cancel_entries(worker: WorkerState, entries: NamedEntries) -> None:
 
 
 def _find(worker: WorkerState, entries: NamedEntries) -> Iterator[tuple[EntryKey, Run | None]]:
-    """Yields the key and run of each given entry that the worker still holds.
+    """Yields the `EntryKey` and the run of each given entry that the worker still holds.
 
-    The run is None while the entry's long message is being read.
+    The run is None if the entry's message was too long for the fetch, and is still being loaded.
     """
     admit_fetched(worker)
     index = {queue.name: i for i, queue in enumerate(worker.queues)}

@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 _log = log.get_logger("chronosd.worker")
 
 _FIRST_PASS_S = 1.5
-"""How long the relay's first pass over the outboxes may continue although the worker is stopping.
+"""How long the first pass over the outbox tables may continue although the worker is stopping.
 
-With a low ``max_tasks`` and a backlog, no worker would otherwise live long enough to connect.
+A busy worker with a low ``recycle.max_tasks`` would otherwise exit before it connects to the database.
 """
 _CLOSE_S = 0.4
 """How long an exiting worker waits for the outbox thread to close an async database connection."""
@@ -84,9 +84,10 @@ class OutboxThread:
         self._stopped.set()
 
     async def wait_closed(self) -> None:
-        """Waits briefly, after `stop`, for the first pass to end and for async connections to close.
+        """Waits briefly, after `stop`, for the outbox thread to finish its first pass and disconnect.
 
-        An open connection may keep the application's pool from closing, or the process from ending.
+        An open async connection may keep the application's database pool from closing, or the process from
+        ending.
         """
         await self._join(self._first_pass_until)
         if any(relay.is_async for relay in self._relays.values()):

@@ -25,7 +25,7 @@ class SharedStateCheck:
         self._check_pyplot = _PyplotCheck()
 
     def __call__(self, running: Collection[Run]) -> None:
-        """Checks the working directory and pyplot's figures, and logs each warning at most once."""
+        """Warns if the working directory has changed, or a task has opened a pyplot figure; once for each."""
         self._check_directory()
         self._check_pyplot(running)
 

@@ -18,10 +18,11 @@ class UtilizationMeter:
         self._cpu_s, self._measured_at = time.process_time(), time.monotonic()
 
     def percent(self) -> int:
-        """Returns the worker's CPU utilization in percent.
+        """Returns how busy the worker's CPU is, in percent, for the autoscaler.
 
-        It is the higher of the use of one core since the last call, and the use of the CPU budget. It is 100
-        while a task runs alone, or while the worker's core is full and a limited task runs: see `crowded`.
+        This is the share of one core used since the last call, or the governor's estimate if that is higher.
+        It is 100 while a task must run alone. It is also 100 if the core is full and one of the tasks is
+        under a ``max_in_flight`` or an ordered key.
         """
         worker, cpu_s, now = self._worker, time.process_time(), time.monotonic()
         of_core = (cpu_s - self._cpu_s) / max(now - self._measured_at, 0.1)  # the first call follows at once
@@ -33,10 +34,9 @@ class UtilizationMeter:
         return int(100 * max(of_core, worker.governor.cpu_utilization if worker.governor else 0.0))
 
     def crowded(self) -> int:
-        """Returns how many limited tasks lack a CPU core, because other tasks compute in this worker too.
+        """Returns how many tasks under a ``max_in_flight`` or an ordered key would run faster elsewhere.
 
-        A task is limited if it counts towards a ``max_in_flight``, or occupies an ordered key. The worker's
-        core suffices for one computing task.
+        The worker's core suffices for only one CPU-bound task.
         """
         others = self._worker.computing_tasks - 1
         return min(others, self._limited_tasks()) if others > 0 else 0
