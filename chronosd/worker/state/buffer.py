@@ -32,7 +32,7 @@ class Buffer:
         The next cycle then carries a full batch.
         """
         self.review_at = 0.0
-        """The monotonic time at which the worker may next ask Redis whether to keep or requeue these runs.
+        """The monotonic time at which the worker next considers requeueing runs that cannot start.
 
         See `chronosd.worker.held_tasks`.
         """

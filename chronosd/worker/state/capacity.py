@@ -44,7 +44,7 @@ class Capacity:
         self.starts_left += 1
 
     def occupy(self) -> None:
-        """Counts a run as active without using up a start, for a run that ends at once without starting."""
+        """Takes a slot for `end` to free, for a run that is being ended without having started."""
         self.active += 1
 
     def end(self) -> None:

@@ -38,7 +38,7 @@ class Confirmations:
             self.task = start()
 
     def take(self) -> Storing:
-        """Removes and returns the step results that have waited longest for confirmation."""
+        """Removes and returns the oldest item of ``waiting``: the step results from one write of one run."""
         return self.waiting.popleft()
 
     def retry(self, results: Iterable[Storing]) -> None:
@@ -80,10 +80,10 @@ class Connections:
         del self.blocking_reads[connection]
 
     def confirmations(self, queue: int) -> Confirmations:
-        """Returns the object that confirms the step results of a queue, and creates it at first use.
+        """Returns the object that waits until replicas or the disk have a queue's step results.
 
-        All queues share one, except on a cluster, where a node without a replica must not delay the other
-        nodes.
+        It is created at first use. All queues share one, except on a cluster, where a node without a replica
+        must not delay the other nodes.
         """
         key = queue if self.cycles.target.is_cluster else 0
         if key not in self._confirmations:

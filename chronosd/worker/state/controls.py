@@ -24,7 +24,7 @@ class QueueControls:
 
     def __init__(self, config: Config, names: Sequence[str], now: float) -> None:
         self._workers = min(config.min_workers or config.workers, config.workers)
-        """The minimum number of workers that share a queue's limit."""
+        """The fewest workers that this pool runs. Each may take an equal share of a ``max_in_flight``."""
         self._yield_at = [now + YIELD_S] * len(names)
         self.limits = [Limit.of(config.queues[name]) for name in names]
         """For each queue, its ``rate_limit`` and ``max_in_flight`` as a whole; None if it has neither."""
@@ -57,15 +57,15 @@ class QueueControls:
         return (limit is not None and limit.interval_us > 0) or queue in self.key_limited
 
     def defer_yield(self, queue: int, now: float) -> None:
-        """Keeps `refill` from leaving a slot of this queue to other workers for another `YIELD_S`."""
+        """Restarts the timer after which `refill` gives up one of a queue's slots to other workers."""
         self._yield_at[queue] = now + YIELD_S
 
     def refill(self, queue: int, max_in_flight: int, *, ended: int, left: int, now: float) -> int:
         """Returns how many tasks to fetch in place of ``ended`` tasks, in a queue with ``max_in_flight``.
 
-        ``left`` is the number of the queue's tasks that the worker still holds. A worker takes no more than
-        its share of the limit, and one less every `YIELD_S`. The supervisor offers the rest to other workers.
-        Otherwise the first worker would keep all slots during a backlog.
+        ``left`` is the number of the queue's tasks that the worker still holds. So that one worker cannot
+        keep all slots during a backlog, it takes at most its share of the limit. Once per `YIELD_S`, it also
+        fetches one task fewer. The supervisor offers the rest to other workers.
         """
         count = min(ended, -(-max_in_flight // self._workers) - left)
         if now >= self._yield_at[queue]:

@@ -53,7 +53,7 @@ class EndedRecords:
             self._add(run, run.adapted.subject, outcome, text)
 
     def add(self, run: Run, counted: CountedOutcome, error: str) -> None:
-        """Adds a history record for a run that has just ended its task without success."""
+        """Adds a history record for a task that has just ended unsuccessfully, as by a final failure."""
         self._add(run, None, counted.label, error)
 
     def add_skipped(self, run: Run, counted: CountedOutcome) -> None:
@@ -90,9 +90,9 @@ class EndedRecords:
                 yield queue, command
 
     def refused(self, queue: int, error: BrokerError) -> None:
-        """Warns, at most once a minute, that Redis has rejected history records, which are dropped.
+        """Warns that Redis has rejected history records, which are dropped.
 
-        A full server rejects the records of every cycle.
+        It warns at most once a minute, because a full server would cause a warning in every cycle.
         """
         if time.monotonic() >= self._warn_at:
             self._warn_at = time.monotonic() + _WARN_INTERVAL_S

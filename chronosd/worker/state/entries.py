@@ -26,7 +26,7 @@ class UnrunnableEntry:
     board_row: int
     """The entry's row on the board; -1 if it has none."""
     counter: int
-    """The cell of the tally that counts the entry's outcome, once Redis has acknowledged the entry."""
+    """The index of the metrics counter to increment once Redis has acknowledged the entry."""
 
 
 class Entries:
@@ -71,10 +71,10 @@ class Entries:
             run.board_row = -1
 
     def add_unrunnable(self, key: EntryKey, kind: str, counted: CountedOutcome) -> None:
-        """Registers an entry that ends without a run, until Redis has acknowledged it.
+        """Tracks a task that this worker cannot run, as for an unknown kind, until it is acknowledged.
 
-        It takes a row like a run, so that the supervisor can count it if the worker dies. If no row is
-        free, such a death leaves it uncounted.
+        ``counted`` is its outcome for the metrics. The entry gets a row on the board if one is free, so that
+        the supervisor can still count it if the worker dies.
         """
         counter = self._tally.counter(key[0], kind, counted)
         row = self.claim(key, time.monotonic_ns())

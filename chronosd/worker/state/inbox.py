@@ -70,11 +70,11 @@ class Inbox:
         yield from self.body_reads
 
     def request(self, count: int) -> None:
-        """Records that an overlapping cycle has requested this many tasks."""
+        """Reserves capacity for the ``count`` tasks that a pipelined cycle has requested, until its reply."""
         self.requested += count
 
     def end_request(self, count: int) -> None:
-        """Stops counting the tasks that an overlapping cycle has requested, as its reply is handled next."""
+        """Releases the capacity that `request` reserved. Call it just before the cycle's reply is handled."""
         self.requested -= count
 
     def add_delivered(self, keys: Iterable[EntryKey]) -> None:
@@ -86,18 +86,20 @@ class Inbox:
         self.stopped[queue, task.entry.encode()] = task
 
     def keep_stopped(self, keys: Sequence[EntryKey]) -> None:
-        """Keeps only these stopped tasks, which the worker has taken over, and queues their fetch."""
+        """Keeps the interrupted tasks that this worker has taken over from an exited one; forgets the rest.
+
+        The next cycle reads their messages, so that this worker can tell Celery how they ended.
+        """
         self.stopped = {key: self.stopped[key] for key in keys}
         self.add_delivered(keys)
 
     def take_delivered(
         self, in_backoff: Collection[int], is_held: Callable[[EntryKey], bool]
     ) -> dict[int, list[bytes]]:
-        """Removes and returns the delivered entries whose messages are to be fetched, keyed by queue.
+        """Removes and returns the entries whose messages the next cycle must read, keyed by queue.
 
-        Entries that the worker already holds are dropped, and the entries of queues in backoff stay in the
-        inbox. Each entry is returned once, although a blocking read may report an entry that a search for
-        lost replies has found too.
+        Redis has delivered only their ids, as a blocking read does. Duplicates and entries that the worker
+        already holds are dropped. The entries of queues in backoff stay in the inbox.
         """
         found: dict[int, list[bytes]] = {}
         later: list[EntryKey] = []

@@ -20,9 +20,9 @@ See `IsolationWaits`.
 """
 
 MAX_REMEMBERED = 1000
-"""The number of tasks for which a worker remembers how long it last waited to run them alone.
+"""The maximum number of tasks for which `IsolationWaits` remembers the length of their last wait.
 
-The least recently postponed task is forgotten first.
+The task that was postponed longest ago is forgotten first.
 """
 
 WARN_EVERY_S = 60.0
@@ -48,16 +48,19 @@ class IsolationWaits:
         return FIRST_WAIT_S if waited_s is None else 2 * waited_s
 
     def cooldown_s(self, now: float) -> float:
-        """Returns the delay for a task that must run alone, during the cooldown that follows each wait.
+        """Returns the delay for a task that needs the worker to itself; 0 if the worker may wait for it.
 
-        Such a task is postponed at once. The result is 0 if the cooldown is over, so that the worker may wait
-        for the task. The delay is at most the initial wait, even if the cooldown is longer, because another
-        worker may be free.
+        The worker fetches nothing while it waits for its other tasks to end. So for a while after each such
+        wait, it postpones these tasks at once. The delay is at most `FIRST_WAIT_S`, because another worker
+        may be free.
         """
         return max(0.0, min(self._cooldown_ends_at - now, FIRST_WAIT_S))
 
     def timed_out(self, task_id: str, now: float) -> float:
-        """Records that a task has waited in vain to run alone. Returns the delay by which to postpone it."""
+        """Records that a task needs the worker to itself, but the other tasks have not ended in time.
+
+        Returns the delay by which to postpone the task.
+        """
         wait_s = self.wait_s(task_id)
         self._waited.pop(task_id, None)
         self._waited[task_id] = wait_s
@@ -67,7 +70,7 @@ class IsolationWaits:
         return wait_s
 
     def started(self, task_id: str, waited_s: float, now: float) -> None:
-        """Records that a task has started to run alone, resets its wait, and begins the cooldown."""
+        """Records that a task has the worker to itself, after waiting ``waited_s`` for other tasks to end."""
         self._waited.pop(task_id, None)
         self._cooldown_ends_at = max(self._cooldown_ends_at, now + waited_s)
 
@@ -81,38 +84,41 @@ class Isolation:
     def __init__(self, max_crashes: int) -> None:
         # With max_crashes 1, the first crash is the last, and a task that has not crashed runs beside others.
         self.min_crashes = max(max_crashes - 1, 1)
-        """The number of crashes from which a task runs alone."""
+        """A task that has crashed at least this many workers runs with no other task beside it."""
         self.run: Run | None = None
         self.waits = IsolationWaits()
         self.last_attempt_lock: LastAttemptLock | None = None
-        """The pool's last-attempt lock; None if this worker would not be replaced during a last attempt."""
+        """The lock that lets only one of a pool's workers at a time run a task that has repeatedly hung.
+
+        None if this worker does not use the lock, as with ``concurrency: 1``.
+        """
         self._leave: Callable[[], object] | None = None
         self._began_at = 0.0
         self._warn_at = -math.inf
 
     @property
     def is_set_aside(self) -> bool:
-        """Whether a successor has replaced the worker, because of its run that must run alone."""
+        """Whether a successor has replaced this worker, because a task's last attempt occupies it."""
         return self._leave is not None
 
     def share(self, lock: LastAttemptLock) -> None:
-        """Sets the lock with which last attempts after timeouts take turns among the pool's workers."""
+        """Sets the pool's lock that allows only one last attempt of a repeatedly hanging task at a time."""
         self.last_attempt_lock = lock
 
     def set_aside(self, leave: Callable[[], object]) -> None:
-        """Records that a successor has replaced the worker, because of its run that must run alone.
+        """Records that a successor has replaced this worker, because a task's last attempt occupies it.
 
-        That run then waits without a time limit, and ``leave`` is called after it, or at once if there is no
-        such run.
+        That attempt may now wait indefinitely for the other runs to end. ``leave`` drains the worker. It is
+        called after the attempt, or at once if the attempt is already over.
         """
         self._leave = leave
         if self.run is None:
             leave()
 
     def should_warn(self, now: float) -> bool:
-        """Whether to log a wait for the last-attempt lock as a warning; at most once per `WARN_EVERY_S`.
+        """Whether to warn that a task was postponed because another task's last attempt is running.
 
-        A whole backlog may be waiting.
+        It is True at most once per `WARN_EVERY_S`, since a whole backlog of such tasks would flood the log.
         """
         if is_due := now >= self._warn_at:
             self._warn_at = now + WARN_EVERY_S
@@ -123,11 +129,11 @@ class Isolation:
         self.run, self._began_at = run, now
 
     def note_start(self, run: Run, now: float) -> None:
-        """Records that the run that must run alone is starting, because the other runs have ended."""
+        """Records that a task which has crashed workers starts, now that it has this worker to itself."""
         self.waits.started(run.message.id, now - self._began_at, now)
 
     def give_up_if_overdue(self, now: float) -> tuple[float, float] | None:
-        """Ends the isolation of a run that has waited too long for the other runs to end.
+        """Gives up on a run that needs the worker to itself, if the other runs have not ended in time.
 
         Returns the delay by which to postpone its task, and how long it has waited; None if no wait is
         overdue.

@@ -10,7 +10,8 @@ from chronosd.worker.execution.run import Run
 class PendingMarks:
     """The runs whose running marks have yet to be written to Redis.
 
-    A run is marked either before its handler is entered, or once it has outlasted a cycle.
+    A run is normally marked once it has outlasted a cycle. It is marked before its handler is called in an
+    in-process worker, or if its task may have killed earlier workers.
     """
 
     def __init__(self, *, always_first: bool) -> None:
@@ -21,9 +22,12 @@ class PendingMarks:
         self._started: list[Run] = []
         """The runs that have started since the last cycle was composed."""
         self.add_started = self._started.append
-        """Schedules a started run's running mark for the cycle after the next, unless it ends before then."""
+        """Adds a run that has just started.
+
+        If it is still running in the cycle after the next, it is marked.
+        """
         self._due: list[Run] = []
-        """The runs that started before the last cycle was composed, which the next cycle marks as running."""
+        """The runs that the next cycle marks if they are still running, and so have outlasted a cycle."""
 
     @property
     def has_unmarked(self) -> bool:

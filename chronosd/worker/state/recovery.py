@@ -16,7 +16,7 @@ class Recovery:
         Such a fetch may have delivered entries, which ``XPENDING`` finds.
         """
         self.answered_at = 0.0
-        """The monotonic time at which Redis last answered a cycle, or another check of the worker's loop."""
+        """The monotonic time at which Redis last answered the worker's loop."""
 
     def note_answer(self, now: float) -> None:
         """Records that Redis has answered at this monotonic time."""
@@ -33,10 +33,11 @@ class Recovery:
     def note_lost_replies(self, queues: Iterable[int]) -> None:
         """Records that fetches from these queues got no reply.
 
-        The worker does not fetch from them again until it knows their pending entries.
+        The worker fetches from them again only after it has asked Redis which entries those fetches
+        delivered.
         """
         self.lost_replies.update(queues)
 
     def note_found(self, queue: int) -> None:
-        """Records that the worker again knows all entries that a queue has delivered to it."""
+        """Records that the worker has found all entries that a queue's unanswered fetches had delivered."""
         self.lost_replies.discard(queue)

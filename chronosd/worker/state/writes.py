@@ -31,7 +31,10 @@ class Batch:
     """The stream entries that the command acknowledges."""
     steps: Sequence[Storing] = ()
     resent: bool = False
-    """Whether Redis may have executed the command before, so that a missing entry is no lost lease."""
+    """Whether Redis may have executed the command before.
+
+    An entry that is already acknowledged then does not mean that the lease was lost.
+    """
     has_records: bool = False
     """Whether the command adds records to the history. Such a batch is dropped if Redis rejects it."""
 
@@ -83,7 +86,7 @@ class PendingWrites:
         )
 
     def entry_keys(self) -> Iterator[EntryKey]:
-        """Yields the key of every entry whose transition has yet to be sent."""
+        """Yields (queue number, entry id) for every entry whose transition has yet to be sent."""
         yield from ((batch.queue, entry) for batch in self.unsent for entry in batch.entries)
         for queue, completions in enumerate(self.completions):
             yield from ((queue, entry) for entry in completions.entries())
