@@ -44,7 +44,7 @@ class _Wait(NamedTuple):
     began_at: float
     threads_cpu_s: float
     received: dict[int, int]
-    """How many tasks each less loaded worker had fetched in total, keyed by its row in the table of loads."""
+    """How many tasks each less loaded worker had ever fetched when the wait began, keyed by its row."""
 
 
 class Balancer:
@@ -73,7 +73,10 @@ class Balancer:
             _log.warning("cannot share bursts with other workers", error=str(error))
 
     def begin(self) -> None:
-        """Marks all starting workers of the pool as idle. Call it just before this worker's first fetch."""
+        """Makes the pool's starting workers count as idle, so that this worker leaves tasks for them too.
+
+        Call it just before this worker's first fetch.
+        """
         if self._loads is not None:
             self._loads.begin()
 
@@ -106,9 +109,10 @@ class Balancer:
                 self._wait = None
 
     def poll_s(self, without: Collection[int]) -> float | None:
-        """Returns the seconds until the next fetch, if the worker must poll to leave tasks to other workers.
+        """Returns the seconds until the next fetch if the worker must poll, or None if it may block.
 
-        Returns None if the worker may use a blocking read. The queues in ``without`` are ignored.
+        A blocking read would take tasks that are meant for less loaded workers. Queues in ``without`` are
+        ignored.
         """
         now = time.monotonic()
         if self._wait is not None and not self.withheld.issubset(without):
@@ -126,7 +130,7 @@ class Balancer:
         return -sum(siblings) > len(siblings)
 
     def _watch(self, loads: Loads) -> None:
-        """Marks as unavailable the workers that have fetched nothing while tasks were left for them."""
+        """Stops leaving tasks in the queues for less loaded workers that have fetched nothing for a while."""
         wait, now = self._wait, time.monotonic()
         if wait is not None and now - wait.began_at < WAIT_S:
             return

@@ -74,7 +74,7 @@ def _take(worker: WorkerState, confirmations: Confirmations) -> list[Storing]:
 async def _confirm(
     worker: WorkerState, confirmations: Confirmations, batch: list[Storing], confirm: Confirm
 ) -> BrokerError | None:
-    """Writes a batch of step results again, and waits for replicas or the disk, in one round trip.
+    """Waits until replicas or the disk have a batch of step results that Redis has already stored.
 
     Returns an error if some results have to be resent, and otherwise None.
     """

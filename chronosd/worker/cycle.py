@@ -119,7 +119,7 @@ def prepare_resend(worker: WorkerState, cycle: Cycle, error: BrokerError) -> Non
 def _plan_fetches(
     worker: WorkerState, batches: Sequence[Batch], in_backoff: Collection[int]
 ) -> list[FetchRequest]:
-    """Returns a request for each queue with freed key slots, delivered entries or new tasks to fetch."""
+    """Decides what the cycle fetches, and returns at most one `FetchRequest` for each queue."""
     if worker.controls.has_limits:  # limits of whole queues; `key_limited` covers limits per key
         _offer_replacements(worker, batches)
     freed_key_slots = _free_key_slots(worker, batches) if worker.controls.key_limited else {}
@@ -139,11 +139,10 @@ def _plan_fetches(
 
 
 def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
-    """Lets this cycle replace the tasks that it ends in queues with ``max_in_flight``.
+    """Lets the cycle fetch a new task for each task that it acknowledges in a queue with ``max_in_flight``.
 
-    The worker gives itself an offer for a single fetch, and so need not wait for the supervisor's next offer.
-    `refill` keeps the worker within the limit divided by the number of workers, so that the others get tasks
-    too.
+    The worker thus need not wait for the supervisor's next offer. It takes no more than its equal share of
+    the limit, so that the other workers get tasks too.
     """
     for batch in batches:
         index, limit = batch.queue, worker.controls.limits[batch.queue]
@@ -159,9 +158,9 @@ def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
 
 
 def _had_own_core(worker: WorkerState, batch: Batch) -> bool:
-    """Whether a batch ends only CPU-bound tasks with limited slots, and no other task computes in the worker.
+    """Whether the ended tasks in ``batch`` were CPU-bound, and no other task computes in this worker.
 
-    A task has a limited slot if it counts towards a ``max_in_flight``, or occupies an ordered key.
+    Only tasks that counted towards a ``max_in_flight`` or occupied an ordered key qualify.
     """
     return worker.spreader.have_computed(_runs_of(worker, batch)) and not worker.computing_tasks
 
@@ -171,9 +170,9 @@ def _runs_of(worker: WorkerState, batch: Batch) -> list[Run | None]:
 
 
 def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, list[bytes]]:
-    """Returns the key slots of the ended tasks by queue, and lets the picker choose these queues again.
+    """Returns the key slots of the ended tasks by queue, and marks those queues as worth fetching again.
 
-    A queue whose keys were all at their ``max_in_flight`` has delivered nothing, and so counts as empty.
+    The picker may have taken such a queue for empty, because all its keys were at their ``max_in_flight``.
     """
     freed: dict[int, list[bytes]] = {}
     for batch in batches:
@@ -190,10 +189,10 @@ def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, 
 
 
 def _review_left_slots(worker: WorkerState, batches: Sequence[Batch]) -> int:
-    """Decides whether the worker leaves the slots of ended CPU-bound tasks to other workers.
+    """Decides whether the worker lets other workers replace its ended CPU-bound tasks in a limited queue.
 
-    Returns how many tasks the cycle may still fetch from the queue in which slots are being left. See
-    `chronosd.worker.spread.Spreader.review`.
+    A worker with a busy core does so to spread the tasks of a ``max_in_flight`` or of ordered keys. Returns
+    how many tasks the cycle may still fetch from that queue.
     """
     ended: dict[int, list[Run | None]] = {}
     for batch in batches:
@@ -203,7 +202,7 @@ def _review_left_slots(worker: WorkerState, batches: Sequence[Batch]) -> int:
 
 
 def _spare_left_slots(worker: WorkerState, counts: dict[int, int], allowed: int) -> None:
-    """Caps ``counts`` at ``allowed`` for the queue in which the worker is leaving slots to other workers."""
+    """Caps the number of tasks to fetch from a limited queue, so that other workers get its free slots."""
     queue = worker.spreader.queue
     if queue is None:
         return
@@ -223,10 +222,10 @@ def _new_tasks_by_queue(
     """Returns how many new tasks to fetch from each queue, keyed by the queue's index.
 
     Args:
-        delivered: the number of entries whose messages this cycle reads. They need capacity too, but have
-            just left the inbox, so the worker's counts omit them.
-        is_idle: the cycle writes nothing. The picker then does not probe the queues that the supervisor has
-            reported as empty.
+        delivered: how many tasks from blocking reads this cycle also loads. They need capacity too, but are
+            missing from the worker's own counts at this moment.
+        is_idle: the cycle writes nothing. It then skips the occasional check of the queues that the
+            supervisor has reported as empty.
     """
     being_read = worker.connections.being_read if worker.connections.blocking_reads else ()
     runs_task_alone = worker.isolation.run is not None  # a task that has crashed workers before
@@ -255,7 +254,10 @@ def _skipped_queues(
 
 
 def _max_new_tasks(worker: WorkerState, delivered: int, *, prefetch: int) -> int:
-    """Returns how many new tasks the cycle may fetch from all queues together; 0 or less for none."""
+    """Returns how many new tasks the cycle may fetch from all queues together; 0 or less for none.
+
+    ``delivered`` is the number of tasks from blocking reads that the cycle also loads.
+    """
     inbox, concurrency = worker.inbox, worker.capacity.concurrency
 
     # The tasks that could start at once, and with quick handlers a reserve that keeps them busy.
@@ -296,8 +298,7 @@ def _divide_within_resources(
 ) -> dict[int, int]:
     """Divides ``total`` new tasks among the queues, and caps each part by the free CPU time and memory.
 
-    The cap differs by queue, because their tasks have different costs. A queue that counts as empty has no
-    cap.
+    Only queues that are known to have work are capped, each by the cost of its own tasks.
     """
     now = time.monotonic()
     bounds = {
@@ -350,8 +351,8 @@ def _fetch_command(
 ) -> Command[Delivery]:
     """Builds the command that fetches from one queue.
 
-    Redis delivers only as many tasks as keep this worker level with ``sibling_loads``, the relative loads of
-    the pool's other workers.
+    ``sibling_loads`` says how many more tasks than this worker each sibling has. Redis uses these numbers to
+    leave the siblings their fair share of the queue's tasks.
     """
     queue, limit = worker.queues[request.queue], worker.controls.limits[request.queue]
     if limit is not None and worker.picker.is_single(request.queue):

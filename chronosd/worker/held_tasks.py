@@ -54,7 +54,7 @@ async def review_buffer(worker: WorkerState) -> None:
 
 
 async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool:
-    """Whether the worker should keep a queue's buffered tasks, instead of requeueing them.
+    """Whether to keep a queue's buffered tasks that cannot start, since requeueing would delay them more.
 
     ``age_s`` is the time since the first of them was fetched.
     """
@@ -96,7 +96,8 @@ async def look_ahead(worker: WorkerState, governor: Governor) -> None:
 def _up_to_last_startable(worker: WorkerState, governor: Governor, queue: int, kinds: Sequence[str]) -> int:
     """Returns how many of a queue's next tasks to fetch, in order to reach the last one that could start.
 
-    ``kinds`` are the kinds of those tasks, in order. If a kind needs much memory, only its first task counts.
+    ``kinds`` are the kinds of those tasks, in order. Of a kind that needs much memory, only the first task is
+    assumed to fit.
     """
     count, seen = 0, set[str]()
     for position, kind in enumerate(kinds, 1):

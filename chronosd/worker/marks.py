@@ -23,7 +23,10 @@ from chronosd.worker.state.worker import WorkerState
 
 
 def add_marks(worker: WorkerState, cycle: Cycle) -> list[Run]:
-    """Adds to a cycle the running marks of the next runs that need one to start. Returns those runs."""
+    """Adds to a cycle the running marks that must be written before their handlers are called.
+
+    Returns the runs that are marked.
+    """
 
     def survives_crash(run: Run) -> bool:
         return run.message.retried < run.message.max_retry and run.crashes + 1 < worker.config.max_crashes
@@ -39,8 +42,8 @@ def enter_marked(worker: WorkerState, runs: Sequence[Run]) -> None:
     """Starts the handlers of the runs whose running marks a cycle has just sent.
 
     They start even if Redis has rejected a mark, because a server that is out of memory needs its queues to
-    drain. If the worker has stopped fetching, or one of their queues is paused, the runs are taken back
-    instead.
+    drain. If the worker has stopped fetching, or any of their queues is paused, none of them starts: they
+    return to the buffer or are requeued.
     """
     if not worker.mode.is_fetching or any(run.queue in worker.mode.paused for run in runs):
         take_back_starting(worker)

@@ -24,19 +24,19 @@ _log = log.get_logger("chronosd.worker")
 
 
 class Unwritten(NamedTuple):
-    """A transition that Redis did not apply, because the entry was no longer pending."""
+    """A transition that Redis did not apply, because the entry had already been acknowledged or lost."""
 
     queue: int
     run: Run | None
     """The entry's run; None if the entry never became a run."""
     counted: CountedOutcome | None
-    """The outcome as which the transition would have been counted; None for a requeued task."""
+    """The outcome for the metrics, had Redis applied the transition; None for a requeued task."""
 
 
 async def verify_leases(worker: WorkerState) -> None:
-    """Drops the buffered runs that other workers have taken over during a pause or an error.
+    """Asks Redis whether the worker still owns its buffered runs, and drops those that it has lost.
 
-    If the check fails, the buffered runs are requeued.
+    This is needed after a blocked event loop or a Redis error. If the query fails, the runs are requeued.
     """
     asked_ns, before_ns = time.monotonic_ns(), worker.executor.leases.unverified_ns
     by_queue: dict[int, list[Run]] = {}
@@ -77,10 +77,10 @@ async def verify_leases(worker: WorkerState) -> None:
 
 
 async def lose_known(worker: WorkerState, runs: Sequence[Run]) -> None:
-    """Cancels those of the given runs whose tasks still exist in Redis, since another worker will get them.
+    """Cancels those of the given runs that another worker may repeat, after Redis has lost recent writes.
 
-    The runs' entries are no longer pending although their leases were fresh. A server that has lost its
-    latest writes may have lost the task's hash too. No other worker can run such a task, so its run
+    Redis no longer lists the runs' entries as delivered, although their leases had not expired. If a task's
+    hash still exists, another worker will get the task. If the hash is gone too, none can, so the run
     continues.
     """
     forgotten = set()
@@ -119,9 +119,10 @@ async def _are_known(worker: WorkerState, runs: Sequence[Run]) -> list[bool | No
 
 
 async def find_delivered(worker: WorkerState) -> None:
-    """Finds the entries that were delivered in lost replies, so that the next cycle fetches their tasks.
+    """Asks Redis which entries were delivered by fetches whose replies never arrived.
 
-    It takes no more entries than can start at once. Raises BrokerUnavailable.
+    The next cycle reads their messages. No more entries are taken than can start at once. Raises
+    BrokerUnavailable.
     """
     queues = sorted(worker.recovery.lost_replies.difference(worker.failures.queues_in_backoff()))
     # tasks that will only be requeued need no capacity

@@ -44,44 +44,46 @@ A fetch costs the server as much as two tasks do.
 """
 
 PROBE_S = 0.002
-"""The interval between probing fetches from an empty queue, divided by the number of queues.
+"""How long to wait between fetches from an empty queue, for each queue that the worker serves.
 
-It applies while other queues have work. Scaling the interval by the number of queues bounds the total cost.
+With 10 queues, an empty queue is thus tried every 20 ms while others have work. The total cost does not grow
+with the number of queues.
 """
 
 _JUST_READ_S = 0.05
 
 CHECK_S = 1.0
-"""How long a worker relies on its last check of an empty queue's key limits."""
+"""The interval at which an idle worker checks whether a key in its queues has been paused or limited."""
 
 SHORT_LIFE = 1000
-"""The highest ``max_tasks`` at which a worker chooses queues by weighted random selection."""
+"""The ``recycle.max_tasks`` up to which a worker picks queues at random, by weight, instead of in turn."""
 
 ORDER_S = 2.5
-"""How long the supervisor's list of sleeping queues is valid; it is renewed every second."""
+"""How long a worker trusts the supervisor's list of sleeping queues, which is sent every second."""
 
 _KEEP_ALIVE = 5
-"""One sleeping queue is probed each time the supervisor has sent this many lists of sleeping queues.
+"""The interval at which an idle worker fetches from a sleeping queue, to keep its connection open.
 
-The probe keeps the connection from being closed as idle.
+It is counted in the supervisor's lists of sleeping queues, which arrive once a second.
 """
 
 _WHOLE = 2340
-"""The factor by which weights are scaled, so that priority levels can share them without remainders.
+"""The factor by which queues' weights are scaled, so that they can be split without remainders.
 
-It is divisible by the sum of any subset of the levels' parts 9, 3 and 1.
+The queues ``q.high``, ``q`` and ``q.low`` split one weight in the ratio 9:3:1. The factor is divisible by the
+sum of any of those numbers.
 """
 
 
 class Picker:
-    """Divides free slots among the queues, which are identified by their index.
+    """Divides a worker's free slots among its queues, which are numbered from 0.
 
     Args:
         weights: one per queue, at least 1.
-        strict: heavier queues are drained first (``strict_priority``).
+        strict: heavier queues are emptied first (``strict_priority``).
         limited: the queues that are fetched from only after an offer.
-        levels: for each queue that is a priority level, the first queue among its levels, and its part of
-            their shared weight.
+        levels: describes queues such as ``q.high``, ``q`` and ``q.low``, which share one weight. It maps each
+            to the number of ``q.high``, and to its own part of the weight.
         is_short_lived: the worker is recycled after a few tasks.
     """
 
@@ -112,7 +114,7 @@ class Picker:
         """Whether the worker must probe empty queues in turn, because no blocking read covers them all."""
         self._asleep: set[int] = set()
         self._skipped: set[int] = set()
-        """The sleeping queues that have been probed since they fell asleep."""
+        """The sleeping queues that an idle worker skips, having checked them once since they fell asleep."""
         self._order_number = 0
         self._asleep_until = 0.0
         # the application may seed the shared generator
@@ -141,7 +143,7 @@ class Picker:
         """Divides up to ``free`` slots among the queues, and returns (queue, number of tasks) pairs.
 
         Queues in ``without`` are skipped. ``now`` is in monotonic seconds. ``is_idle`` means that no task has
-        just ended.
+        just ended; if all queues are empty too, sleeping queues are not checked again.
         """
         if free <= 0:
             return []
@@ -162,7 +164,10 @@ class Picker:
         return probes + shares
 
     def due_checks(self, now: float, without: Collection[int] = ()) -> list[int]:
-        """Returns the queues whose key limits are due for a check, and records them as checked."""
+        """Returns the queues that an idle worker should now check for paused or limited keys.
+
+        They are recorded as checked.
+        """
         if now < self._check_at:
             return []
         skipped = self._skipped if now < self._asleep_until else ()
@@ -251,9 +256,9 @@ class Picker:
         return [(queue, count) for queue, count in counts.items() if count]
 
     def _by_credit(self, non_empty: Sequence[int], free: int) -> list[tuple[int, int]]:
-        """Divides slots among the `MAX_ASKED` queues with the most round-robin credit, in proportion to it.
+        """Divides ``free`` slots among the `MAX_ASKED` queues that are furthest behind their fair share.
 
-        The other queues gain credit for later cycles.
+        A queue's part is proportional to how far behind it is.
         """
         credit, weights = self._credit, self._weights_of(non_empty)
         total = sum([weights[q] for q in non_empty])
@@ -273,7 +278,10 @@ class Picker:
         return [(queue, count) for queue, count in counts.items() if count]
 
     def _weights_of(self, non_empty: Sequence[int]) -> Sequence[int]:
-        """Returns the queues' weights, dividing each shared weight among its non-empty priority levels."""
+        """Returns the queues' effective weights.
+
+        Queues such as ``q.high``, ``q`` and ``q.low`` split one weight among those of them that have work.
+        """
         if not self._levels:
             return self._weights
         parts: Counter[int] = Counter()
@@ -317,11 +325,11 @@ class Picker:
             self._read_at[queue] = ended_at
 
     def distrust_reads(self) -> None:
-        """Makes the picker probe empty queues even if a blocking read covers them."""
+        """Makes the picker fetch from empty queues again, even if a blocking read would notice new tasks."""
         self.note_read(self._order, float("-inf"))
 
     def distrust_sleep(self) -> None:
-        """Makes the picker probe every sleeping queue once more."""
+        """Makes the picker fetch once more from each sleeping queue, in case it has woken unnoticed."""
         self._skipped.clear()
 
     def awake(self, queues: Sequence[int], now: float) -> list[int]:
@@ -350,7 +358,10 @@ class Picker:
         return [queue for queue, weight in enumerate(self._weights) if weight < heaviest]
 
     def arrived(self, queue: int) -> None:
-        """Allows a fetch from a queue with limits of any type, because a task there may be able to start."""
+        """Makes the picker fetch from a limited queue, in which a task may now be able to start.
+
+        The limit may apply to the whole queue, or to a key or kind.
+        """
         self.note_non_empty(queue)
         self.offer(queue, 1)
 
@@ -365,7 +376,8 @@ class Picker:
     def offer(self, queue: int, count: int, *, is_single: bool = False) -> None:
         """Records that ``count`` tasks (at least 1) of a queue may start. Ignored for a queue without limits.
 
-        With ``is_single`` the offer is valid for one fetch, even if that fetch is full.
+        An offer normally lasts until a fetch gets fewer tasks than it asked for. With ``is_single``, it ends
+        after one fetch.
         """
         if queue not in self._offered:
             return

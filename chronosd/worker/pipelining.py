@@ -29,7 +29,7 @@ class _Sent(NamedTuple):
 
 
 def has_backlog(worker: WorkerState) -> bool:
-    """Whether cycles may overlap: the last reply brought many tasks, and nothing requires single cycles."""
+    """Whether the last reply brought many tasks, and the next cycles may be sent without awaiting replies."""
     return (
         worker.inbox.arrived_count >= MIN_TO_OVERLAP
         and worker.mode.is_fetching
@@ -43,7 +43,7 @@ def has_backlog(worker: WorkerState) -> bool:
 
 
 async def work_off_backlog(worker: WorkerState) -> None:
-    """Runs the tasks of each reply while the next cycles are under way, for as long as there is a backlog.
+    """Pipelines the cycles during a backlog: fetched tasks run while the next fetches are in flight.
 
     Returns or raises only after every sent cycle has been answered or has failed, so that error recovery
     never races with an outstanding reply.
@@ -69,7 +69,10 @@ async def work_off_backlog(worker: WorkerState) -> None:
 
 
 async def _wait_for_empty_buffer(worker: WorkerState) -> bool:
-    """Waits briefly for the buffer to empty, so that the next cycle is full. Returns whether it is empty."""
+    """Waits briefly for the buffer to empty, so that the next cycle can fetch more tasks at once.
+
+    Returns whether it is empty.
+    """
     if worker.buffer and not worker.step_writer.is_due:
         worker.buffer.wake_only_when_empty(True)
         await wait_for_event(worker.wake, PREFETCH_S)
@@ -97,9 +100,8 @@ async def _send(worker: WorkerState, under_way: deque[_Sent]) -> None:
 def _may_follow(worker: WorkerState, cycle: Cycle) -> bool:
     """Whether another cycle may be sent before ``cycle`` has been answered.
 
-    The next cycle would overtake ``cycle`` if that had to be resent. That is harmless for the transitions of
-    different tasks, but a task's steps must stay in order. Also, an offer for a limited queue is consumed
-    only when the reply arrives.
+    The worker must be prefetching, and ``cycle`` must fetch only new tasks. It must store no steps, which a
+    resend could reorder. Nor may it fetch from a limited queue, because the offer would be used twice.
     """
     return (
         worker.prefetch.count > 0

@@ -43,11 +43,14 @@ class Prefetch:
         self.held_ns += held_ns
 
     def note_fetch(self, *, is_full: bool) -> None:
-        """Records whether the last fetch from any queue got as many tasks as it asked for."""
+        """Records whether at least one fetch of the last cycle got as many tasks as it asked for."""
         self.is_full = is_full
 
     def measure(self, now: float, *, is_filling: bool = False) -> None:
-        """Updates the moving averages of the tasks' rate and duration, at the end of a cycle."""
+        """Updates the moving averages of the tasks' rate and duration, at the end of a cycle.
+
+        ``is_filling`` means that long tasks hold many of the slots, which turns prefetching off.
+        """
         self.is_filling = is_filling
         seconds, self._measured_at = now - self._measured_at, now
         if self.ended:
@@ -56,9 +59,10 @@ class Prefetch:
             self.ended = self.held_ns = 0
 
     def suspend(self, now: float, waited_s: float) -> None:
-        """Stops prefetching until the rate is measured again, because buffered tasks have waited too long.
+        """Stops prefetching, because buffered tasks have been waiting for ``waited_s`` without starting.
 
-        After a long wait, in which other workers overtake those tasks, prefetching stops for `_BACKOFF_S`.
+        Prefetching resumes as further tasks end. If the wait exceeded `_STALL_S`, other workers have
+        overtaken those tasks, and prefetching stays off for `_BACKOFF_S`.
         """
         self._rate = 0.0
         if waited_s > _STALL_S:

@@ -31,7 +31,7 @@ The slot of a task that has used less is never left to other workers.
 """
 
 MAX_LEAVE_S = 1.25
-"""The longest time for which a worker leaves a freed slot of a limit to other workers.
+"""The longest time for which a busy worker waits for another worker to take a ``max_in_flight`` slot.
 
 It is long enough for a daemon on standby, which polls for free slots once a second.
 """
@@ -43,13 +43,13 @@ Short tasks therefore have short delays.
 """
 
 PAUSE_S = 1.0
-"""The minimum time between two periods in which a worker leaves slots to other workers."""
+"""The minimum time between a busy worker's tries to pass a ``max_in_flight`` slot to another worker."""
 
 _PAUSE_FACTOR = 15
-"""The pause between periods of leaving slots to other workers, as a multiple of the last period.
+"""The pause after trying to pass a ``max_in_flight`` slot on, as a multiple of that try's duration.
 
-It applies unless another worker of the pool has fewer tasks. A slot that no worker takes is then unused for
-at most a sixteenth of the time.
+If no worker takes the slot, it is thus unused for at most a sixteenth of the time. If a sibling has fewer
+tasks, only `PAUSE_S` applies.
 """
 
 Ended = Mapping[int, Sequence[Run | None]]
@@ -57,13 +57,14 @@ Ended = Mapping[int, Sequence[Run | None]]
 
 
 class Spreader:
-    """Decides when a worker with a busy core leaves the freed slots of a limit to other workers.
+    """Moves CPU-bound tasks that run under a ``max_in_flight`` or an ordered key to less busy workers.
 
-    The limit is a ``max_in_flight`` or an ordered key. Queues are identified by their index.
+    When such a task ends, a worker normally fetches the next one at once. If its core is busy, it waits
+    briefly instead, so that another worker can take the slot. Queues are numbered from 0.
 
     Args:
         limits: the limits of each queue as a whole; None for a queue without any.
-        wake: called when the worker may fetch tasks for those slots again.
+        wake: called when the worker may fill the slot itself again.
     """
 
     def __init__(
@@ -78,7 +79,7 @@ class Spreader:
         self._began_at = self._stopped_at = 0.0
         """The monotonic start and end of the last period in which slots were left to other workers."""
         self.queue: int | None = None
-        """The queue whose freed slots the worker is currently leaving to other workers, if any."""
+        """The queue whose freed ``max_in_flight`` slot is being left for another worker, if any."""
 
     def holds_slot(self, run: Run) -> bool:
         """Whether a run counts towards a ``max_in_flight``, or occupies an ordered key."""
@@ -90,9 +91,10 @@ class Spreader:
         return all(run is not None and run.cpu_s >= MIN_CPU_S and self.holds_slot(run) for run in runs)
 
     def review(self, ended: Ended, paused: Collection[int], *, is_core_busy: bool) -> int:
-        """Decides whether to begin, continue or stop leaving freed slots to other workers.
+        """Decides whether this worker or another should refill ended tasks' ``max_in_flight`` slots.
 
-        Returns how many tasks the cycle may fetch from `queue`, the queue in which slots are being left.
+        While the slots are left to others, ``self.queue`` names their queue. Returns how many tasks the cycle
+        may still fetch from that queue.
 
         Args:
             is_core_busy: the worker's running tasks fill its core.
@@ -110,15 +112,15 @@ class Spreader:
         return 0
 
     def note_offer(self, queue: int, count: int) -> None:
-        """Stops leaving a queue's slots to other workers, if a supervisor offers more than were left.
+        """Resumes fetching from a limited queue, if an offer exceeds the slots that this worker gave up.
 
-        Such an offer means that other tasks may start too.
+        The queue then has tasks that can start besides those meant for other workers.
         """
         if queue == self.queue and count > self._slots:
             self.stop()
 
     def note_arrival(self, queue: int) -> None:
-        """Stops leaving a queue's slots to other workers, because the queue has a new task.
+        """Resumes fetching from a limited queue that the worker was leaving to others, as a task has arrived.
 
         That task may have another kind or key, and must not wait.
         """
@@ -126,9 +128,9 @@ class Spreader:
             self.stop()
 
     def stop(self) -> None:
-        """Stops leaving slots to other workers, so that this worker may fetch tasks for them again.
+        """Ends the wait for another worker to take a freed ``max_in_flight`` slot, and resumes fetching.
 
-        That fetch still gives way to a worker of the pool that has fewer tasks.
+        Redis may still leave the task to a sibling that has fewer tasks.
         """
         assert self.queue is not None
         assert self._timer is not None
@@ -153,7 +155,7 @@ class Spreader:
     def _is_only_backlog(self, queue: int, paused: Collection[int]) -> bool:
         """Whether all unpaused queues except ``queue`` are empty.
 
-        Otherwise, leaving this queue's slots to other workers would give those queues more than their weights
-        allow.
+        Only then may the worker pause its fetches from ``queue``. Otherwise it would fetch from the other
+        queues meanwhile, and they would get more than their weights allow.
         """
         return self._picker.all_empty_but({queue, *paused})

@@ -15,9 +15,10 @@ from chronosd.worker.state.worker import WorkerState
 
 
 async def take_over(worker: WorkerState) -> None:
-    """Transfers the entries of an exited worker's stopped tasks to this worker, so that it can report them.
+    """Takes over the entries of tasks that were interrupted when an earlier worker exited or was killed.
 
-    The supervisor may have transferred them already. Raises BrokerError.
+    This worker then tells Celery how they ended. The supervisor may have transferred the entries already.
+    Raises BrokerError.
     """
     tasks = worker.inbox.stopped
     replies = await worker.redis.run_many(

@@ -42,7 +42,10 @@ def declared_options(config: Config, report: Declared | None = None) -> Declared
 
 
 def log_schedule_warnings(config: Config, registry: Registry) -> None:
-    """Logs each likely mistake in the times of schedules once, since ``check`` may never have been run."""
+    """Logs a warning for each likely mistake in the schedules' times.
+
+    The operator may never have run ``chronosd check``.
+    """
     in_code = {schedule.name: schedule.config for schedule in registry.schedules}
     names: dict[str, list[str]] = {}
     for name, schedule in (config.schedules | in_code).items():

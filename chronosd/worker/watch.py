@@ -46,7 +46,7 @@ Further queues are left to the supervisor's offers.
 class Watcher:
     """Waits for new entries in queues with limits, using ``XREAD BLOCK``, which claims no task.
 
-    Queues are identified by their index.
+    Queues are identified by their position in ``queues``.
 
     Args:
         redis: provides the connections for the reads, which are opened at first use.
@@ -78,7 +78,7 @@ class Watcher:
         """The queues that have woken the worker, and have delivered no task since."""
 
     def report(self, queue: int, delivery: Delivery) -> None:
-        """Records a fetch's newest entry, after which the next read begins, and whether it brought tasks."""
+        """Records a fetch from a queue, so that the next ``XREAD`` waits only for newer entries."""
         self._newest[queue] = delivery.newest
         if delivery.tasks:
             self._woke_in_vain.discard(queue)
@@ -123,7 +123,7 @@ class Watcher:
             self._newest.pop(queue, None)
 
     async def aclose(self) -> None:
-        """Cancels the ``XREAD`` calls, which have claimed no task, and closes their connections."""
+        """Cancels all reads, which is safe because ``XREAD`` claims no task, and closes their connections."""
         reads = list(self._reads.values())
         for read in reads:
             read.cancel()

@@ -19,10 +19,10 @@ from chronosd.worker.failures import with_failure
 
 
 class WriteFailures:
-    """Tracks the failures of the writes that runs wait for: start marks, and confirmations of steps.
+    """Tracks failing writes that keep runs waiting: start marks, and confirmations of steps.
 
-    A series of failures ends with the next successful write. It outlasts its runs, because a short time limit
-    may end them before the supervisor would react. Any thread may call the methods.
+    A failure is remembered even if its run times out, because the supervisor reacts only to lasting failures.
+    A successful write clears it. Any thread may call the methods.
 
     Args:
         has_one_server: all queues are on the same server, so a start that fails in one fails in all.
@@ -60,9 +60,10 @@ class WriteFailures:
             self._series = FETCH_WORKS
 
     def report(self, running: Set[Run], *, has_room: bool) -> FetchReport:
-        """Returns the report that tells the supervisor whether failing writes keep all tasks from starting.
+        """Returns a report for the supervisor, which shows a failure if no task can start.
 
-        ``has_room`` says whether the worker could start a task beside the running tasks.
+        Runs keep their slots while their start marks or steps cannot be written. ``has_room`` says whether
+        the worker could start another task.
         """
         with self._lock:
             self._waiting = {run for run in self._waiting if run in running}
