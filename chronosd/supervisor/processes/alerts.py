@@ -31,9 +31,9 @@ log = get_logger("chronosd.supervisor")
 AlertTarget = Callable[[PassSpec], PassReport]
 
 _PIPE_BYTES = 1 << 16
-"""The read limit for a pass's report.
+"""The size limit for the report from the process that checks for alerts.
 
-A report is short, so the child can write it before the supervisor reads.
+A report is short, so it fits into the pipe before the supervisor reads it.
 """
 
 
@@ -65,7 +65,7 @@ class Alerts:
         self._began_at = time.monotonic()
         self._is_overdue = False
         self._failure = ""
-        """Why the last pass died; reset to empty when the pass that reports this has ended."""
+        """Why the last pass's process died; emptied when the next pass, which reports that, has ended."""
         self._may_use_new_libraries = True
         selector.on_fork(self._close)
 

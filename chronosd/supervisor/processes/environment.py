@@ -29,7 +29,10 @@ _first_python = Path(os.path.realpath(os.path.dirname(sys.executable)))
 
 
 def at_start(python: str) -> dict[str, str]:
-    """Returns the daemon's original environment variables, with paths moved to ``python``'s release."""
+    """Returns the daemon's original environment variables, adapted for the interpreter ``python``.
+
+    Search paths such as ``PATH`` are redirected to the deployment that contains that interpreter.
+    """
     return _moved(_original, python)
 
 
@@ -50,9 +53,9 @@ def added_folders(python: str) -> list[str]:
 
 
 def _moved(variables: Mapping[str, str], python: str) -> dict[str, str]:
-    """Returns the variables with their search paths moved from the first release to ``python``'s release.
+    """Returns the variables, with their search paths redirected to the deployment that contains ``python``.
 
-    An entry is left unchanged if the new release lacks its folder.
+    For example, ``/app/v1/src`` in ``PYTHONPATH`` becomes ``/app/v2/src``, if that folder exists.
     """
     old, new = _first_python, Path(python).parent
     while old.name and old.name == new.name:

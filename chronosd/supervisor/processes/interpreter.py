@@ -63,9 +63,9 @@ _run_fds: list[int] = []
 
 
 def prepare(lock_fd: int) -> None:
-    """Records chronosd's checksum, and the run directory's lock, which every child has to keep open.
+    """Remembers what a child needs in order to execute a new interpreter. Call it once, before any fork.
 
-    Call it once, before the first fork.
+    The child compares a checksum of chronosd's source, and keeps the run directory's lock ``lock_fd`` open.
     """
     global _checksum
     _checksum = snapshot.checksum()

@@ -24,14 +24,15 @@ _named_python = ""
 _fallback_python = ""
 """The daemon's original interpreter, which is used for a release that has no virtual environment.
 
-Empty unless the interpreter was given by its real path, and empty once another release has had its own.
+It is set only if the daemon was started by that interpreter's real path, inside the first release. It is
+cleared once a later release has had a virtual environment.
 """
 _archive = ""
 _archive_content: int | None = None
 
 
 def remember(directories: Iterable[Path]) -> None:
-    """Records the release links, the interpreter and the archive with which the daemon was started.
+    """Records how the daemon was started: its release links, its interpreter, and any shiv or pex archive.
 
     Call it after ``$PWD`` is set, with the directories of the configuration and the application.
     """

@@ -30,7 +30,7 @@ class Libraries:
 
     @classmethod
     def current(cls) -> Libraries:
-        """Returns the libraries that the daemon would use if it were restarted now."""
+        """Returns a fingerprint of the installed Python packages that a restart would use now."""
         python = launch.current_python()
         return cls._of(python) if python else cls()
 

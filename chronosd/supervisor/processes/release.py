@@ -72,7 +72,10 @@ class Release:
         return cls(here, pythonpath, libraries or Libraries.current())
 
     def why_not_deployable(self, config: Config) -> str:
-        """Returns why this release's workers would silently run the previous code; otherwise empty."""
+        """Returns an error message if new workers would still import the previous deployment's code.
+
+        An example is an application that is installed in the old virtual environment. Empty if all is well.
+        """
         if problem := launch.replaced_archive():
             return problem
         for package in () if self.libraries.new_interpreter else sorted(_packages(config)):
@@ -111,7 +114,10 @@ class Release:
 
 
 def provider_in(release: Release | None, config: Config, run_directory: Path | None) -> Password:
-    """Returns the credential provider, if any, which a child then imports as the release's workers do."""
+    """Returns a function that imports and calls the credential provider; None if none is configured.
+
+    The function is meant for a child process, and imports from ``release``, as a worker would.
+    """
     if release is None or config.redis.credential_provider is None:
         return provider_of(config)
     return partial(_import_provider, release, config, release.source_folder(run_directory))
@@ -178,7 +184,9 @@ def _uses_dot_dir(config: Config) -> bool:
 
 
 class ReleaseWatcher:
-    """A timer that symlinks ``.chronosd`` and a configured control socket into each new release.
+    """A timer that symlinks the daemon's files into the directory of each new deployment.
+
+    These files are the state directory ``.chronosd``, and a configured control socket.
 
     The symlinks let a program find the daemon even if it knows a release only by its real path, as Django's
     BASE_DIR does. Instants are monotonic.
@@ -189,7 +197,7 @@ class ReleaseWatcher:
         self.restore(config)
 
     def restore(self, config: Config) -> None:
-        """Recomputes the symlinks' targets, and makes the next `tick` create the symlinks again."""
+        """Makes the next `tick` link the state directory and control socket into the deployment again."""
         self._seen = ""
         self._linked: list[Path] = []
         self._targets: dict[str, Path] = {}
@@ -201,11 +209,11 @@ class ReleaseWatcher:
         self.due_at = 0.0 if self._targets and releases.release_link(self._base) else float("inf")
 
     def has_lost_files(self) -> bool:
-        """Whether a symlink that this watcher created has been deleted from the current release."""
+        """Whether the current deployment has lost its symlink to the state directory or control socket."""
         return not all(map(os.path.lexists, self._linked)) and os.path.realpath(self._base) == self._seen
 
     def tick(self, now: float) -> None:
-        """Creates the symlinks in the current release, unless an earlier tick has handled that release."""
+        """Links the state directory and control socket into the current deployment, if it is new."""
         self.due_at = align_to_tick(now + _POLL_S, now)
         release = os.path.realpath(self._base)
         if release == self._seen or not os.path.isdir(release):
@@ -230,7 +238,7 @@ def _link(link: Path, target: Path) -> None:
 
 
 def _move_out_of_release(shared: Path) -> None:
-    """Moves the directory that the symlink *shared* points to into its place, and leaves a symlink behind.
+    """Swaps the symlink ``shared`` and its target directory, so that the old path links to ``shared``.
 
     Otherwise the directory would be deleted with its release.
     """

@@ -21,10 +21,10 @@ from chronosd.supervisor.processes.worker import SupervisedWorker
 
 
 def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: float) -> dict[StoppedTask, str]:
-    """Forks a reporter for an exited worker's stopped tasks, and maps each task to the reporter's consumer.
+    """Forks a reporter, which tells Celery of the tasks that were cut short with an exited worker.
 
-    The consumer is empty for a task that may be repeated, and if no reporter could be forked. The task's next
-    attempt then has to report it.
+    Returns each task with the reporter's consumer name in Redis. A task that may run again gets an empty
+    name, and its next attempt tells Celery instead. So do all tasks if the fork fails.
 
     Args:
         stack: the stack of the task for which the worker was killed.
@@ -40,7 +40,11 @@ def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: floa
 
 
 def _killed(worker: SupervisedWorker, stack: str, now_ns: float, is_stopping: bool) -> Iterator[StoppedTask]:
-    """Yields the stopped tasks from the board, for a worker that ended without interrupting them itself."""
+    """Yields the tasks that a worker's death has cut short, each with the reason that its board suggests.
+
+    ``stack`` is attached to the tasks that caused a kill. ``is_stopping`` says whether the daemon is
+    stopping.
+    """
     for row in worker.board.read():
         entry, detail = (row.queue, row.entry), ""
         if row.state is not RowState.RUNNING:
