@@ -38,9 +38,9 @@ class Upgrade:
         self.check()
 
     def check(self) -> str:
-        """Checks whether chronosd's files have changed, and returns the notice.
+        """Returns the advice to restart the daemon if chronosd's files have changed; otherwise empty.
 
-        Logs the notice if it is new.
+        Logs that notice if it is new.
         """
         if _files(self._root) == self._files:
             return self.notice
