@@ -23,7 +23,7 @@ class PassSpec:
     redis_url: str = field(repr=False)
     """The Redis server's URL, with ``embedded://`` already resolved to a socket."""
     measures: dict[str, Any]
-    """The daemon's answer to the command ``measures``."""
+    """The daemon's status, counters and running tasks, as the control command ``measures`` returns them."""
     memory: dict[str, Any]
     """The state that the previous pass returned in `PassReport.memory`; empty for the first pass."""
     failure: str = ""
@@ -36,11 +36,12 @@ class PassReport:
 
     memory: dict[str, Any]
     sent: list[str] = field(default_factory=list)
-    """The lines of the alerts that at least one URL has accepted."""
+    """The text of the alert messages that at least one URL has accepted, line by line."""
     error: str = ""
     """Why alerts are not delivered; empty if they are."""
     failure: str = ""
-    """Empty unless the pass has failed; then ``reported`` if an alert says so, and else ``unreported``.
+    """Empty unless the pass has failed.
 
-    The daemon publishes it as `Daemon.alert_failure`.
+    The value is ``"reported"`` if an alert tells users of the failure, and otherwise ``"unreported"``. The
+    daemon publishes it as `Daemon.alert_failure`.
     """

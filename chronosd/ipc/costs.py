@@ -18,9 +18,9 @@ _MAX_MILLIONTHS = 2**32 - 1
 
 
 class Costs:
-    """A table with a number for each task kind, in a mapped file that stays open until the process ends.
+    """A table of estimates about task kinds, such as their CPU time, which workers share in a mapped file.
 
-    If there is no usable file, the table is in private memory.
+    The file stays open until the process ends. Without a usable file, the table is in private memory.
     """
 
     def __init__(self, path: Path | None = None) -> None:
@@ -30,13 +30,13 @@ class Costs:
                 self._cells = memoryview(map_file(file.fileno(), _CELLS * 8)).cast("Q")
 
     def get(self, name: str, default: float) -> float:
-        """Returns the number that is stored for a name, or ``default`` if there is none."""
+        """Returns the estimate stored under a name, such as a task kind's; ``default`` if there is none."""
         wanted = checksum(name)
         cell = self._cells[wanted % _CELLS]
         return (cell & _MAX_MILLIONTHS) / 1e6 if cell >> 32 == wanted else default
 
     def set(self, name: str, number: float) -> None:
-        """Stores a number from 0 to 4,294 for a kind's name, for workers that have not run the kind yet."""
+        """Stores an estimate for other workers, in any unit, such as seconds. It is clamped to 0 to 4,294."""
         key = checksum(name)
         self._cells[key % _CELLS] = key << 32 | min(max(int(number * 1e6), 0), _MAX_MILLIONTHS)
 
@@ -47,7 +47,7 @@ def checksum(name: str) -> int:
 
 
 def open_file(path: Path) -> int:
-    """Opens a file for `map_file`, and creates it if it is missing. Raises OSError."""
+    """Opens or creates the file of a table that workers share, and returns its descriptor. Raises OSError."""
     return os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
 

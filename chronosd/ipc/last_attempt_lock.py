@@ -18,17 +18,19 @@ from chronosd.ipc.row_locks import try_lock, unlock
 
 _BYTES = 8
 _PAUSE_NS = 20_000_000
-"""A worker that takes the lock again within this time counts as never having released it.
+"""If a worker takes the last-attempt lock again within this time, the lock keeps its earlier start time.
 
-Many brief attempts occupy the worker just as one long attempt does.
+Many brief attempts then get the worker replaced, just as one long attempt does.
 """
 
 
 class LastAttemptLock:
-    """One worker's handle on its pool's last-attempt lock, open until the process ends. Raises OSError.
+    """A handle on the lock that lets only one worker of a pool run a last attempt after timeouts.
+
+    The handle stays open until the process ends. Raises OSError.
 
     Args:
-        on_taken: tells the supervisor to check the board.
+        on_taken: notifies the supervisor, which may then replace this worker.
     """
 
     def __init__(self, board: Board, pool: str, on_taken: Callable[[], object]) -> None:
@@ -62,7 +64,7 @@ class LastAttemptLock:
             unlock(self._fd, 0)
 
     def age_s(self) -> float:
-        """Returns the seconds since any worker last took the lock; 0 if it was never taken.
+        """Returns the seconds since any worker last took the pool's last-attempt lock; 0 if none ever has.
 
         For a moment after another worker's `take`, this is still the age of the previous acquisition.
         """

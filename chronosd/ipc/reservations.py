@@ -26,15 +26,15 @@ _ROWS = 512
 _MAX_KINDS = 21
 _PID = struct.Struct("q")
 _ROW = struct.Struct(f"q10Q{2 * _MAX_KINDS}I")
-"""The layout of a row: the process id, the numbers of a `Reservation`, and each kind's checksum and age."""
+"""The layout of one worker's record: its process id, then the fields of its `Reservation`."""
 _UNUSED, _ENDED = 0, -1
-"""The values that replace the process id in a row that was never used, or whose worker has ended."""
+"""The placeholders for the process id in a worker's record: never used, and the worker has ended."""
 
 
 class Reservation(NamedTuple):
-    """The memory that one worker uses and has reserved, as it publishes it to the other workers.
+    """One worker's report to the others on the memory that it uses, and expects its tasks to need.
 
-    Sizes are in bytes, and kinds are identified by `chronosd.ipc.costs.checksum`.
+    Sizes are in bytes. A field that names a task kind holds its `chronosd.ipc.costs.checksum`.
     """
 
     used: int = 0
@@ -43,27 +43,27 @@ class Reservation(NamedTuple):
     The shared pages of a preloaded application are divided among the workers.
     """
     held: int = 0
-    """The bytes of ``used`` that belong to the worker's running tasks."""
+    """The bytes of memory that the worker's running tasks occupy now; a part of ``used``."""
     pending: int = 0
     """The additional bytes that the worker's running tasks are expected to allocate."""
     measured_pending: int = 0
     """The part of ``pending`` that is based on measurements, rather than on guesses."""
     returning: int = 0
-    """The bytes that are expected to become free when running tasks end.
+    """The bytes of memory that are expected to become free when running tasks end.
 
-    This is the part of ``held`` and ``measured_pending`` of the kinds that have not run longer than usual.
+    It is ``held`` plus ``measured_pending``, without the kinds whose tasks are taking longer than usual.
     """
     claim: int = 0
-    """The bytes that all workers keep free for a kind that waits to start its first task in this worker."""
+    """The bytes that this worker asks all workers to keep free, for a kind that lacks the memory to start."""
     claim_kind: int = 0
     claim_since_ms: int = 0
-    """Since when the kind with the ``claim`` has been waiting, in monotonic milliseconds."""
+    """Since when the kind ``claim_kind`` has been waiting for memory, in monotonic milliseconds."""
     oom_kills: int = 0
     """How many processes the OOM killer had killed since the host started, when this row was written."""
     is_exhausted: bool = False
     """Whether nearly all memory for tasks was in use when the worker wrote this row."""
     kinds: Mapping[int, int] = MappingProxyType({})
-    """For each running kind's checksum: the seconds since the kind began to run, or its last task ended."""
+    """For each running kind's checksum: the seconds for which it has run without any of its tasks ending."""
 
 
 class Reservations:
@@ -84,9 +84,9 @@ class Reservations:
                 self._join(runtime / "reservations")
 
     def take_abandoned(self) -> list[Reservation]:
-        """Returns the rows of workers that were killed while they ran tasks. Call it before any `publish`.
+        """Returns the last reservations of workers that were killed mid-task. Call it before any `publish`.
 
-        This worker takes over one of these rows, so each killed worker is reported until it has a successor.
+        This worker reuses the record of one of them. The next worker to start gets the others again.
         """
         abandoned, self._abandoned = self._abandoned, {}
         for row in abandoned:
@@ -97,7 +97,7 @@ class Reservations:
         return list(abandoned.values())
 
     def publish(self, reservation: Reservation) -> None:
-        """Writes this worker's memory reservation to its row, with as many of its kinds as fit."""
+        """Writes this worker's memory use and needs to the shared table, with at most `_MAX_KINDS` kinds."""
         numbers = reservation[:-1]
         pairs = list(chain.from_iterable(islice(reservation.kinds.items(), _MAX_KINDS)))
         padding = [0] * (2 * _MAX_KINDS - len(pairs))
@@ -108,7 +108,7 @@ class Reservations:
         return [self._read(row) for row in self._used_rows() if row != self._own and self._is_alive(row)]
 
     def close(self) -> None:
-        """Clears this worker's row and releases it."""
+        """Clears and unlocks this worker's record in the shared table, and closes the file."""
         if isinstance(self._map, mmap.mmap):
             self._leave_row()
             self._map.close()
@@ -127,9 +127,9 @@ class Reservations:
         self.publish(Reservation())
 
     def _lock_empty_row(self) -> int:
-        """Locks a free row and returns its offset, and records the rows that killed workers have abandoned.
+        """Locks a free record of the shared table, and returns its offset. Raises OSError if none is free.
 
-        Raises OSError if every row is taken.
+        The records of killed workers are skipped, and remembered for `take_abandoned`.
         """
         for row in self._used_rows():
             if try_lock(self._fd, row):
@@ -160,9 +160,9 @@ class Reservations:
         return Reservation._make((*numbers, kinds))
 
     def _is_alive(self, row: int) -> bool:
-        """Whether a row's worker is alive.
+        """Whether the worker of a record in the shared table is alive.
 
-        Tests its process id, because testing the lock would release the GIL.
+        Tests the process id, because testing the record's file lock would release the GIL.
         """
         (pid,) = _PID.unpack_from(self._map, row)
         if pid <= 0:

@@ -92,7 +92,7 @@ class SharedStatus:
 
 @dataclass(frozen=True, slots=True)
 class ConsoleSpec:
-    """The settings and keys that the web process needs to serve the console."""
+    """The settings and signing keys that the web process needs to serve the console."""
 
     config: Config
     redis_url: str

@@ -10,9 +10,9 @@ from chronosd.ipc.board import Board, Cell
 
 LASTING_S = 60.0
 MAX_PAUSE_S = 5.0
-"""The longest time without held-back tasks that does not end a shortage of memory.
+"""A shortage of memory ends once no task has had to wait for memory for this long.
 
-Such a gap occurs whenever tasks end.
+Shorter gaps occur whenever tasks end.
 """
 
 ADVICE = (
@@ -43,5 +43,5 @@ class Shortage:
 
 
 def is_short_of_memory(board: Board, now: float) -> bool:
-    """Whether a worker is in a lasting shortage of memory, which includes short gaps in the shortage."""
+    """Whether a worker's tasks have been waiting for memory for `LASTING_S` or more, ignoring short gaps."""
     return now * 1e9 < board.cells[Cell.MEMORY_SHORT_UNTIL]

@@ -111,14 +111,16 @@ class Tally:
         return row + _COUNTS + outcome
 
     def count(self, counter: int) -> None:
-        """Increments an outcome's counter, once Redis has confirmed the end of an entry without a board row.
+        """Counts the outcome of a task that has no row on the board. Call it once Redis has acknowledged it.
 
-        `Board.free` counts the outcomes of all other entries.
+        `Board.free` counts the outcomes of all other tasks.
         """
         self._cells[counter] += 1
 
     def instead(self, counter: int, end: int) -> int:
-        """Returns the cell that counts the outcome ``end`` for the same queue and kind as ``counter``."""
+        """Returns the index of the counter for outcome ``end``, in the queue and kind of index
+        ``counter``.
+        """
         _, rows_at = _offsets(self._board)
         return rows_at + (counter - rows_at) // _ROW * _ROW + _COUNTS + end
 
