@@ -21,18 +21,19 @@ log = get_logger("chronosd.supervisor")
 
 _CHECK_EVERY_S = 1.0
 _WARN_AFTER_S = 5.0
-"""How long new workers wait for tasks before this is logged.
+"""How long an old worker's tasks may delay the start of new workers before this is logged.
 
-A shorter wait appears in the daemon's status only if it delays a reload.
+A shorter delay appears in the daemon's status only during a reload.
 """
 _WARN_EVERY_S = 60.0
 _MAX_LISTED = 10
 
 
 class AwaitedTasks:
-    """Tracks and logs the running tasks that new workers wait for, with ``overlap_workers: false``.
+    """Tracks and logs the running tasks that delay new workers, with ``overlap_workers: false``.
 
-    This timer is due whenever the fleet has changed, and during a wait. Instants are monotonic.
+    With that setting, a worker starts only after its predecessor has exited. This timer is due whenever the
+    fleet has changed, and every second during a delay. Instants are monotonic.
     """
 
     def __init__(self, fleet: Fleet, task_lookup: TaskLookup) -> None:
@@ -49,7 +50,7 @@ class AwaitedTasks:
         return self._check_at if self._seen_changes == self._fleet.changes else 0.0
 
     def tick(self, now: float) -> None:
-        """Finds the workers whose exit is awaited, requests the ids of their tasks, and logs a long wait."""
+        """Finds the old workers that delay new workers, and logs their tasks if the delay is long."""
         self._seen_changes = self._fleet.changes
         self._since = {worker: self._since.get(worker, now) for worker in self._awaited_workers()}
         self._check_at = now + _CHECK_EVERY_S if self._since else inf
@@ -60,9 +61,9 @@ class AwaitedTasks:
             log.warning("new workers wait for running tasks", tasks=self._task_lookup.describe(entries))
 
     def tasks(self, now: float) -> list[AwaitedTask]:
-        """Returns the longest-running tasks that new workers wait for.
+        """Returns the oldest of the running tasks that must end before new workers can start.
 
-        Unless a reload waits for it, a task is included only after a wait of `_WARN_AFTER_S`.
+        Outside a reload, only delays of at least `_WARN_AFTER_S` count.
         """
         found = (self._describe(worker, row, now) for worker, row in self._oldest())
         return [task for task in found if task.is_reload or task.awaited_s >= _WARN_AFTER_S]

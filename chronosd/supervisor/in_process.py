@@ -37,7 +37,7 @@ log = get_logger("chronosd.supervisor")
 
 @dataclass(kw_only=True, eq=False)
 class InProcessSupervisor(Core):
-    """The supervisor for one run of an in-process worker.
+    """The supervisor of an in-process worker, from its start to its stop.
 
     One thread calls `run`; any other thread may call `wake`.
     """
@@ -68,9 +68,10 @@ class InProcessSupervisor(Core):
         Args:
             server: the embedded server, which the supervisor keeps running; the caller stops it.
             import_s: how long the application took to import; schedules miss no occurrence in that time.
-            runtime: where the boards are kept, so that the next run can settle a crash; None keeps them in
+            runtime: where the boards are kept, so that the next start can settle a crash; None keeps them in
                 memory.
-            defers: whether keys that ``config`` leaves unset yield to a daemon's settings; see `Maintenance`.
+            defers: whether the defaults in ``config`` must never override the settings of a daemon that
+                serves the same queues; see `Maintenance`.
         """
         password = password_of(config)
         run_directory, selector = RunDirectory.create(runtime), Selector()

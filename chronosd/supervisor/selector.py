@@ -87,9 +87,9 @@ _IDLE_TICK_S = 0.5
 def align_to_tick(at: float, now: float) -> float:
     """Rounds a timer's deadline down to a shared grid, so that one wake-up serves many timers.
 
-    The cost of an idle daemon is the cost of its wake-ups. Its intervals are multiples of half a second, and
-    are aligned to a grid of that size. Other intervals are aligned to a grid of 100 ms. A deadline whose grid
-    point has passed is returned unchanged.
+    Wake-ups are what an idle daemon costs. The grid is 500 ms if ``at - now`` is a multiple of that, as for
+    an idle daemon's timers, and otherwise 100 ms. A deadline whose grid point has passed is returned
+    unchanged.
     """
     per_second = 1 / _IDLE_TICK_S if round(at - now, 6) % _IDLE_TICK_S == 0 else TICKS_PER_SECOND
     tick = math.floor(at * per_second + 1e-6) / per_second  # 0.1 has no exact float
