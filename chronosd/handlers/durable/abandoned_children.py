@@ -19,7 +19,7 @@ from chronosd.handlers.durable.calls import Calls, drive_async
 from chronosd.handlers.durable.parking import POLL_S
 
 _LOOP_ITERATIONS: Final = 8
-"""The number of event loop iterations that a cancellation gets to reach the branches of nested groups."""
+"""How many event loop iterations to allow for a cancellation to spread through nested asyncio task groups."""
 
 Stop = Callable[[], Calls[list[Sleep]]]
 """A function that cancels the child tasks of one wait, and returns a `Sleep` for each that still runs."""
@@ -41,13 +41,16 @@ class AbandonedChildren:
         return bool(self._stops)
 
     def add(self, name: str, stop: Stop | None) -> None:
-        """Records a cancelled wait, with the function that cancels its children. Does nothing without one."""
+        """Keeps ``stop``, unless it is None, to cancel the children of the cancelled wait ``name`` later."""
         if stop is not None:
             self._stops[name] = stop
 
     @contextmanager
     def watching(self, name: str, stop: Stop | None) -> Iterator[None]:
-        """Returns a context for an awaited wait, which records the wait if it is cancelled."""
+        """Returns a context manager to put around an awaited wait.
+
+        If the wait is cancelled, the function ``stop`` is kept, to cancel the wait's children later.
+        """
         if stop is not None and (branch := asyncio.current_task()) is not None:
             self._waiting[name] = branch, branch.cancelling()
         try:
@@ -88,6 +91,9 @@ class AbandonedChildren:
         return Sleep(sleeps[0].name, sleeps[0].delay_s, sleeps[0].wait, sleeps[1:]) if sleeps else None
 
     async def stop_async(self) -> Sleep | None:
-        """Runs `stop` for one branch at a time, so that branches do not repeat each other's requests."""
+        """Cancels the children of all cancelled waits, and returns a `Sleep` if any child still runs.
+
+        Branches take a lock, to avoid duplicate Redis commands.
+        """
         async with self._locks[asyncio.get_running_loop()]:
             return await drive_async(self.stop())

@@ -68,7 +68,7 @@ class Snapshot:
         self._queued = {branch: found for branch in self._joined if (found := _primitive(branch)) is not None}
 
     def busy(self) -> list[Branch]:
-        """Returns the branches that are likely to continue even if no wait ends, as during I/O."""
+        """Returns the branches that can probably continue by themselves, such as a branch that does I/O."""
         return [branch for branch in self._joined if not self._is_idle(branch)]
 
     def _is_idle(self, branch: Branch) -> bool:
@@ -80,11 +80,12 @@ class Snapshot:
         return bool(joined) and all(other in self.awaited for other in joined)
 
     def cut_off(self) -> list[Branch]:
-        """Returns the branches whose work might be lost if the attempt ended now and the task slept.
+        """Returns the branches whose work might be lost if the task went to sleep now.
 
-        Such a branch waits for a lock that no parked branch holds. Alternatively, the handler awaits the
-        branch, which is busy or waits for an event or a queue. A heartbeat or a library's idle task is not
-        included.
+        A branch counts in either of these cases:
+
+        - It waits for a lock that no parked branch holds.
+        - The handler awaits it, and it is busy or waits for an event or a queue.
         """
         needed = set(self._with_joined(self._roots or [*self._leading]))
         unheld = [branch for branch, found in self._queued.items() if id(found) not in self._held]
@@ -131,9 +132,9 @@ class Snapshot:
 
     @cached_property
     def _known(self) -> set[int]:
-        """The `id` of each local variable's value in the handler and around its waits.
+        """The `id` of each object in the local variables of the handler and of its waiting branches.
 
-        If a value is a list, tuple, set or dict, the ids of its first members are included too.
+        For a list, tuple, set or dict, up to `_MAX_MEMBERS` of its members are included too.
         """
         collections = (value for value in self._variables if type(value) in (list, tuple, set, dict))
         members = (
@@ -159,11 +160,11 @@ class Snapshot:
         return [timeout for frame in waits if (timeout := frame.f_locals.get("timeout")) is not None]
 
     def owned(self) -> list[Branch]:
-        """Returns the branches that belong to the handler, and are to end with it.
+        """Returns the branches that belong to the handler rather than to a library, and so end with it.
 
-        Such a branch is parked or awaits a parked branch, or a local variable refers to it, or another such
-        branch awaits it. A branch that only a collection refers to must also be idle, because libraries keep
-        their own tasks in collections.
+        These include the parked branches, their waiters, and the branches in the handler's local variables,
+        plus every branch that one of them awaits. A busy branch does not count just for being in a
+        collection, because libraries keep their own tasks in collections.
         """
         named = {*map(id, self._variables)}
         held = [
@@ -331,7 +332,7 @@ def _reporting_to(queue: object) -> list[Branch]:
 
 
 def _held_by_callbacks(future: asyncio.Future[Any], name: str) -> Iterator[object]:
-    """Yields the closure variables of a future's done callbacks that have the qualified name ``name``."""
+    """Yields the closure variables of each done callback whose ``__qualname__`` is ``name``."""
     for callback, _ in getattr(future, "_callbacks", None) or ():
         if getattr(callback, "__qualname__", "") == name:
             yield from gc.get_referents(*callback.__closure__ or ())

@@ -63,13 +63,13 @@ class CleanUp:
         self.is_cancelled = CANCELLED_NOTE in stored
         """Whether the task was cancelled, and runs only to clean up."""
         self.is_in_place = False
-        """Whether this attempt was cancelled during new work, and has begun the clean-up itself."""
+        """Whether the task was cancelled while its handler ran, and cleans up in that same attempt."""
         self.is_due = self.is_cancelled
         """Whether the task was cancelled, but the cancellation has yet to be raised in the handler."""
         self.is_replaying = bool(asleep) and not self.is_cancelled
         """Whether the attempt is still replaying, and has begun no new work since the task's last sleep."""
         self.is_needed = False
-        """Whether the handler has shown, since this attempt was frozen, that it has a clean-up."""
+        """Whether the handler seems to have a clean-up, as when it calls a step in a frozen attempt."""
         self._was_needed = bool(asleep.get("cleans_up"))
         self._refused: dict[str, bool] = {}
         """The steps and waits that were refused because the attempt is frozen, keyed by name.
@@ -78,24 +78,32 @@ class CleanUp:
         had led to.
         """
         self._expected: dict[str, bool] = dict(asleep.get("refused", ()))
-        """The steps and waits that were refused at the task's last sleep, which its clean-up should call.
+        """The steps and waits that the clean-up is expected to call, keyed by name.
 
-        The keys and values are as in `_refused`.
+        The handler tried to call them while it unwound for its last sleep. A value is True for a call in an
+        ``except`` or ``finally`` block.
         """
         self._called: set[str] = set()
         self._has_skipped_wait = False
-        """Whether the replay has reached the clean-up without the cancellation, as after a polling loop."""
+        """Whether the handler has reached a step of its clean-up before the cancellation was raised.
+
+        For example, a polling loop may have ended without a wait.
+        """
         self._has_begun = "at" in cancelled
         """Whether this attempt or an earlier one has begun a step or wait of the clean-up."""
         self._around = set(asleep.get("around", ()))
-        """The names of the steps whose functions contain the open waits, and which a replay must call."""
+        """The names of the outer steps around the calls at which the task slept or was interrupted.
+
+        A later attempt must run their functions again to get back to those calls.
+        """
         # Version 0.5 may have continued the task without updating the note.
         is_stale = "results" in asleep and asleep["results"] < self._count_results()
         self._stored_cancelled_calls = set(cancelled.get("at", ()))
         self._open = set(() if is_stale else asleep.get("at", ())) | self._stored_cancelled_calls
-        """The names of the steps and waits that count as unfinished even if they have a result.
+        """The names of the steps and waits at which the task slept or was interrupted.
 
-        An example is the timer of the last sleep, which is stored as done when the sleep begins.
+        A cancelled task gets its cancellation at these calls, even if they have a result. For example, the
+        result of ``task.sleep`` is stored in advance.
         """
         self._cancelled_calls: set[str] = set()
         """The names of the steps and waits at which this attempt has raised the cancellation."""
@@ -103,17 +111,20 @@ class CleanUp:
         self._stopped_in: set[str] = set()
         """The names of the steps and waits in which the worker has interrupted the handler."""
         self._stopped_around: set[str] = set()
-        """The names of the steps whose functions contain a call that the worker has interrupted."""
+        """The names of the outer steps whose nested step or wait the worker has interrupted."""
         self.branches: Collection[Branch] = ()
         """The branches of an async handler that have received the task's cancellation."""
         self._is_winding_up = False
         self.is_named = False
-        """Whether code around a step or wait of this attempt has named the cancellation's exception class."""
+        """Whether the handler may have a clean-up, as its code mentions a class like ``CancelledError``."""
         self._was_named = bool(asleep.get("named"))
         self._failed = set(asleep.get("failed", ()))
         """The names of the steps whose errors ended the previous attempt."""
         self._running: set[str] = set()
-        """The names of the running steps whose clean-up note is stored, in case the worker is killed."""
+        """The names of the running steps that began with a note in Redis that the task has a clean-up.
+
+        The note is stored in advance, in case the worker is killed.
+        """
         self._has_failed_after_stop = self._has_noted_timeout = False
         self._called_in_clean_up: set[str] = set()
         """The names of the steps and waits that the handler has called after it received the cancellation."""
@@ -124,7 +135,7 @@ class CleanUp:
     def note_call(self, name: str, *, is_frozen: bool) -> None:
         """Records that the handler is calling a step or wait.
 
-        A frozen attempt refuses the call, which shows that the handler has a clean-up.
+        In a frozen attempt, the call probably comes from a ``finally`` block, so a clean-up is assumed.
         """
         if is_frozen:
             self.is_needed = True
@@ -135,42 +146,41 @@ class CleanUp:
                 self._called_in_clean_up.add(name)
 
     def note_code_around_wait(self, code: Iterable[FrameType | FunctionType]) -> None:
-        """Records that there is a clean-up, if `names_cancellation` holds for the code around a wait."""
+        """Assumes a clean-up if the code around a wait mentions a class such as ``CancelledError``."""
         if names_cancellation(code):
             self.is_needed = self.is_named = True
 
     def is_unfinished(self, name: str, has_ended: bool) -> bool:
-        """Whether a step or wait is unfinished: it is the wait of the last sleep, or comes after that wait.
+        """Whether a step or wait still has work to do, and is not merely replayed.
 
-        ``has_ended`` tells whether the call has a stored outcome.
+        That is usually so if it has no stored outcome, which ``has_ended`` tells. The wait in which the task
+        last slept is unfinished even if it has an outcome.
         """
         if name in self._open and name not in self._cancelled_calls:
             return True
         return not has_ended and (name not in self._around or not (self.is_due or self.is_replaying))
 
     def wind_up(self, branches: Collection[Branch]) -> None:
-        """Restricts these cancelled branches to their clean-up, so that they begin no new work.
+        """Lets these cancelled branches run their clean-up, but no other steps.
 
-        This is called when a handler that the worker has interrupted has raised, and its attempt waits for
-        the branches.
+        This is called after an interrupted handler has raised, while its branches are still running.
         """
         self._is_winding_up, self.branches = True, self.branches or branches
 
     def may_stop(self, *, is_wait: bool) -> bool:
-        """Whether an awaited step or wait may have to raise the task's cancellation. If so, `stops` decides.
+        """Whether `stops` must be asked if an awaited step or wait raises the task's cancellation.
 
-        A handler that is cancelled while it runs, and swallows the cancellation, may still finish its steps,
-        but may not wait.
+        A running handler that swallows its cancellation is allowed further steps, but no waits.
         """
         return self._is_winding_up or (self.is_cancelled and (is_wait or not self.is_in_place))
 
     def stops(self, name: str, branch: Branch | None) -> bool:
-        """Whether an unfinished step or wait of a cancelled task must raise the cancellation.
+        """Decides whether an unfinished step or wait of a cancelled task raises the cancellation.
 
-        If so, the call is recorded as cancelled. Otherwise it runs as part of the clean-up.
+        It does so unless it belongs to the clean-up. A True result is recorded.
 
         Args:
-            branch: the branch that makes the call; None in a thread.
+            branch: the branch that calls the step or wait; None in a thread.
         """
         gets_cancellation = name in self._open and name not in self._cancelled_calls
         if self._expected.get(name) and not gets_cancellation:
@@ -202,9 +212,10 @@ class CleanUp:
         return self.is_cancelled and (name in self._cancelled_calls or name in self._around)
 
     def begin_step(self) -> dict[str, bytes]:
-        """Returns any hash fields to store before a step or wait of the clean-up begins.
+        """Returns the note to store before a step or wait of the clean-up; empty if none is needed.
 
-        They record where the task was cancelled, and forbid resuming its work.
+        The note lists the calls that got the cancellation. It also keeps operators from resuming the task,
+        whose work the clean-up may undo.
         """
         if not (self.is_cancelled or self.is_in_place):
             return {}
@@ -215,9 +226,9 @@ class CleanUp:
         return {CANCELLED_NOTE: _encoded({"at": sorted(self._stored_cancelled_calls)})}
 
     def begin_step_after_timeout(self) -> dict[str, bytes]:
-        """Returns any hash fields to store before a step or wait that follows the last attempt's timeout.
+        """Returns the note to store before a step or wait that follows a timeout without a retry, if any.
 
-        They exclude the dead letter from bulk reruns.
+        The step may undo earlier work, so the note excludes the archived task from bulk reruns.
         """
         if not self.is_named or self.is_cancelled or self._has_noted_timeout:
             return {}
@@ -225,9 +236,9 @@ class CleanUp:
         return {COMPENSATED_NOTE: FORGOTTEN}
 
     def note_running(self, name: str) -> bool:
-        """Records that a step's function is about to be called. Returns whether to store `work_note` first.
+        """Records that a step's function is about to run, in a handler that catches cancellations.
 
-        This is only for a handler that names the cancellation (`is_named`).
+        Returns whether the caller must first store the note that the task has a clean-up (`work_note`).
         """
         if self.is_cancelled or self.is_in_place:
             return False
@@ -235,23 +246,26 @@ class CleanUp:
         return True
 
     def end_running(self, name: str) -> bool:
-        """Records that a step's function has ended. Returns whether to store `work_note` with its outcome."""
+        """Records that a step's function has ended.
+
+        Returns whether the caller must update the note that the task has a clean-up (`work_note`).
+        """
         if name not in self._running:
             return False
         self._running.discard(name)
         return not self.is_cancelled
 
     def work_note(self) -> dict[str, bytes]:
-        """Returns the hash field with the clean-up note for an attempt that is doing new work.
+        """Returns the note that tells whether the task has a clean-up, should its worker be killed now.
 
-        The note is empty unless a step that `note_running` has recorded is running.
+        The note is empty unless a step is running in a handler that catches cancellations.
         """
         return _note_of_clean_up((), ()) if self._running else {ASLEEP_NOTE: FORGOTTEN}
 
     def note_failure_after_stop(self) -> None:
-        """Records that a step with a clean-up note has failed after the worker interrupted the attempt.
+        """Records that a step has raised its own error after the worker interrupted the attempt.
 
-        The handler gets the step's error, and may thus never see the interruption.
+        The handler gets that error and may never see the interruption, so `end` assumes a clean-up.
         """
         self._has_failed_after_stop = True
 
@@ -273,11 +287,11 @@ class CleanUp:
         self._stopped_around.update(around)
 
     def begin_in_place(self) -> dict[str, bytes]:
-        """Begins the clean-up in the attempt that was cancelled while it ran. Returns the notes to store.
+        """Lets a handler that was cancelled while running clean up in the same attempt.
 
-        The notes are those of a task that was cancelled during a sleep and woken, so that later attempts can
-        continue the clean-up. There are no notes if the handler was cancelled outside a step, because a
-        replay would run that code again, to its end.
+        Returns notes to store, which say in which steps the task was cancelled, so that a later attempt can
+        continue the clean-up. After a cancellation outside steps there are no notes, because a later attempt
+        could not stop at the same point.
         """
         self.is_in_place, self._expected, self._open = True, {}, set()
         if not self._stopped_in:
@@ -287,9 +301,9 @@ class CleanUp:
         return _note_of_clean_up(self._cancelled_calls, self._around) | {CANCELLED_NOTE: FORGOTTEN}
 
     def missed_calls(self) -> list[str]:
-        """Returns the calls that seem to belong to the clean-up, but that the handler did not make.
+        """Returns the steps and waits that the clean-up has not called, although it was expected to.
 
-        Call this after the handler has ended.
+        Most were refused at the task's last sleep. Call this after the handler has ended.
         """
         made = self._called - self._cancelled_calls
         names = (name for name, is_in_block in self._expected.items() if is_in_block or not self._has_begun)
@@ -297,11 +311,12 @@ class CleanUp:
         return [name for name in (*names, *sorted(stopped)) if name not in made]
 
     def call_cancelled_early(self, waits: Mapping[str, Wait]) -> str:
-        """Returns the name of the step or wait at which the replay was cancelled too early; empty for none.
+        """Returns the name of a step or wait that got the cancellation too early; empty if none did.
 
-        Such a call precedes all the ``waits`` in which the task was cancelled, and is outside the clean-up's
-        ``try`` block. Call this after the handler has ended. A handler that does not name the cancellation
-        (`is_named`) is left to `missed_calls`.
+        Suppose that a deployment adds a step before the ``try`` block in which a task sleeps. The new step
+        has no result, so it raises the cancellation outside the block, and the clean-up is skipped. This is
+        detected only if the handler mentions a class such as ``CancelledError``. Call this after the handler
+        has ended.
         """
         if not (self.is_named or self._was_named):
             return ""
@@ -313,9 +328,9 @@ class CleanUp:
         return self._cancelled_call_before(awaited)
 
     def call_cancelled_before_failure(self) -> str:
-        """Returns the step at which a replay was cancelled before it reached the failed step; empty for none.
+        """Returns the name of a step that got the cancellation too early; empty if none did.
 
-        This applies to a task that was cancelled while it awaited a retry.
+        A task that was cancelled while it awaited a retry should get it only at the step that had failed.
         """
         return self._cancelled_call_before(self._failed)
 
@@ -326,13 +341,14 @@ class CleanUp:
 
     @property
     def was_skipped(self) -> bool:
-        """Whether the handler, which has ended, has reached neither its cancellation nor its clean-up."""
+        """Whether a cancelled task's handler has ended without getting the cancellation or cleaning up."""
         return not (self.is_in_place or self._cancelled_calls or self._has_skipped_wait)
 
     def sleep_note(self, timer: str, around: Iterable[str]) -> dict[str, bytes]:
-        """Returns the hash field to store with a sleep, which notes whether the task has a clean-up.
+        """Returns the note that tells whether a task has a clean-up, to store when it goes to sleep.
 
-        ``timer`` names the ``task.sleep`` that is stored as done, if any, and ``around`` the enclosing steps.
+        ``timer`` names the ``task.sleep`` that ends the attempt, if its result is stored in advance.
+        ``around`` names the outer steps that enclose the waits.
         """
         if self.is_cancelled:
             return {}
@@ -343,9 +359,9 @@ class CleanUp:
         return {ASLEEP_NOTE: _encoded(note | {"results": self._count_results() + len(at)})}
 
     def interrupt(self, at: Iterable[str], around: Iterable[str]) -> None:
-        """Records where the attempt was interrupted, for the clean-up note that `end` returns.
+        """Records where the attempt was interrupted, so that a later attempt can clean up from there.
 
-        ``at`` names the unfinished steps and waits, and ``around`` the steps that enclose them.
+        ``at`` names the unfinished steps and waits. If they are nested, ``around`` names the outer steps.
         """
         if self.is_replaying:
             at, around = self._open.union(at), self._around.union(around)
@@ -355,8 +371,8 @@ class CleanUp:
     def postpone(self) -> None:
         """Records that a step or wait was refused, because the worker has interrupted the attempt.
 
-        The call may belong to a clean-up. The task must then still run it, if the task is cancelled before
-        its next step.
+        The refused call may be part of a clean-up. That clean-up must still run if the task is cancelled
+        before its next step.
         """
         if self.is_replaying:
             self.interrupt((), ())
@@ -364,10 +380,10 @@ class CleanUp:
             self.interrupt(self._stopped_in - self._stopped_around, self._stopped_around)
 
     def note_postponement(self, around: Iterable[str], *, is_in_wait: bool) -> None:
-        """Records that chronosd is ending the attempt in order to repeat it.
+        """Records that chronosd ends the attempt early to run the task again, as when Redis fails.
 
-        If the attempt is in an unfinished wait, this counts as a sleep at that wait. ``around`` names the
-        enclosing steps.
+        If the task is cancelled in the meantime, it cleans up like a sleeping task. ``around`` names the
+        steps that enclose the current call.
         """
         if self.is_replaying and not is_in_wait:
             return  # the note of the last sleep is still valid
@@ -381,11 +397,10 @@ class CleanUp:
         return self._was_needed if self.is_replaying else self._interrupted is not None and self.is_needed
 
     def end(self) -> dict[str, bytes]:
-        """Returns the hash field with the clean-up note to store after the handler has raised, if any.
+        """Returns the note about the task's clean-up to store after the handler has raised, if any.
 
-        After an interruption, the note says where that occurred, and whether there is a clean-up. After
-        `note_failure_after_stop`, a clean-up is assumed. Without an interruption, the note of any steps that
-        were left running is emptied.
+        If the attempt was interrupted, the note says at which steps and waits, and whether the task has a
+        clean-up. Otherwise the result at most erases the note that was stored when a step began.
         """
         was_running, self._running = bool(self._running), set()
         if self._has_failed_after_stop and not self.is_in_place:
@@ -399,10 +414,10 @@ class CleanUp:
         return {ASLEEP_NOTE: _encoded(note)}
 
     def failure_note(self, steps: Iterable[str], frames: Iterable[FrameType]) -> dict[str, bytes]:
-        """Returns the hash field that notes a clean-up, if any, for an attempt that has failed in ``steps``.
+        """Returns a note that the task has a clean-up, for an attempt that has failed in ``steps``.
 
-        There is a clean-up if the ``frames`` around those steps name the cancellation, as in
-        ``except CancelledError``.
+        The result is empty unless the code of the surrounding ``frames`` mentions a class such as
+        ``CancelledError``.
         """
         if self.is_cancelled or (self.is_replaying and self._was_needed) or not names_cancellation(frames):
             return {}
@@ -410,10 +425,10 @@ class CleanUp:
 
 
 class WatchedSleep(Sleep):
-    """A `Sleep` that checks the ``contextmanager`` functions through which it passes for a clean-up.
+    """A `Sleep` exception that looks for a clean-up in each ``contextmanager`` function that it unwinds.
 
-    Their frames are on no stack, and contextlib removes them from the traceback by assigning to
-    ``__traceback__``.
+    Their frames are on no stack, so they are searched for names such as ``CancelledError`` when contextlib
+    assigns ``__traceback__`` to remove them.
     """
 
     clean_up: CleanUp | None = None
@@ -430,10 +445,10 @@ def has_clean_up(stored: Mapping[str, bytes]) -> bool:
 
 
 def names_cancellation(code: Iterable[FrameType | FunctionType]) -> bool:
-    """Whether any of these frames or functions refers to a cancellation's exception class by name.
+    """Whether the code of these frames or functions mentions a class such as ``CancelledError``.
 
-    Such code may have a clean-up, as in ``except CancelledError``, that a sleep does not reveal because it
-    does not enter that block. The code of chronosd, asyncio and anyio is ignored.
+    Such code may have a clean-up in an ``except`` block. Unlike ``finally``, that block does not run when the
+    task goes to sleep, so its steps go unseen. The code of chronosd, asyncio and anyio is ignored.
     """
     sources = (
         (part.f_code, part.f_globals) if isinstance(part, FrameType) else (part.__code__, part.__globals__)

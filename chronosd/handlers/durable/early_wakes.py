@@ -31,7 +31,7 @@ _FIELD: Final = note_field("sleep")
 
 
 class EarlyWakes:
-    """Counts a task's consecutive provisional sleeps, and decides how early the task wakes from the next.
+    """Wakes a sleeping task early, at growing intervals, if a branch or thread may have had more to do.
 
     Args:
         stored: all hash fields that earlier attempts have stored.
@@ -42,15 +42,15 @@ class EarlyWakes:
         self._note = orjson.loads(stored[_FIELD]) if _FIELD in stored else {}
         self._results = results
         self.awake_until = 0.0
-        """The monotonic time at which half of the attempt's timeout has passed; 0 outside a worker.
+        """The monotonic time until which a wait in a thread may keep the attempt alive: half its timeout.
 
-        A wait in a thread keeps the attempt alive until then at most. Outside a worker, no sleep ends early,
-        because no time passes, and no other task releases a lock.
+        It is 0 in tests without a worker, which turns early wakes off. There, sleeps take no time, and no
+        other task can unblock a branch.
         """
 
     @property
     def _count(self) -> int:
-        """The number of consecutive early wakes after which the task has stored no new result."""
+        """How many times in a row the task has woken before its wait was over, without a new step result."""
         return int(self._note["wakes"]) if self._note.get("results") == len(self._results) else 0
 
     @property
@@ -62,14 +62,15 @@ class EarlyWakes:
         return 2.0**self._count - 1
 
     def shortened(self, sleep: Sleeping, wait: Wait | None) -> tuple[Sleeping, dict[str, bytes]]:
-        """Shortens a provisional sleep, so that the task wakes early to let its other branches continue.
+        """Shortens a sleep, so that other branches or threads get another chance to continue.
 
         Returns the sleep that ends the attempt, and the hash fields to store for the next attempt.
 
+        The result of ``task.sleep`` is normally stored in advance, so any wake would end it. A shortened one
+        is therefore stored as unfinished, and its name is noted for lua/parts/skip_timer.lua.
+
         Args:
-            wait: the sleep's open `Wait` if the sleep is provisional; otherwise None. A timer that is stored
-                as done would end with the early wake, so it stays open, and the note names it for
-                lua/parts/skip_timer.lua.
+            wait: the state of the unfinished wait; None if the sleep is not to be shortened.
         """
         delay_s = 4.0**self._count
         if wait is None or not self.awake_until or sleep.delay_s <= delay_s:

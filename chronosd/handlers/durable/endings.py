@@ -83,7 +83,7 @@ def end(ledger: Ledger, error: BaseException) -> Outcome | None:
 def cause(ledger: Ledger, error: BaseException) -> BaseException:
     """Returns the error that has really ended an attempt whose handler has raised ``error``.
 
-    ``error`` may only have unwound the handler after an unusable result, or after a failure in the clean-up.
+    The two can differ if a step's result could not be stored or read, or if the clean-up has failed.
     """
     if ledger.suspension.refusal is not None:
         return ledger.suspension.refusal
@@ -138,8 +138,8 @@ def _end_clean_up(ledger: Ledger, error: BaseException) -> Outcome:
 def _end_failed(ledger: Ledger, error: BaseException) -> Outcome | None:
     """Forgets the step errors that may have caused a failure, so that the retry calls those steps again.
 
-    If the handler has acted on one of those errors and raised `SkipRetry`, the returned outcome excludes the
-    dead letter from bulk reruns. None leaves the outcome to the caller.
+    A handler may have answered such an error with further steps and `SkipRetry`, to undo its work. The
+    returned outcome then excludes the task from bulk reruns. None leaves the outcome to the caller.
     """
     forgotten = ledger.errors.forget(error)
     ledger.store_soon(forgotten)

@@ -170,7 +170,7 @@ def _secrets_of_error(attributes: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _is_secret_of_object(value: Any, name: str) -> bool:
-    """Whether an attribute of an object that is attached to an error may hold credentials, and is omitted."""
+    """Whether an object's attribute may hold credentials, and so must not be stored with an error."""
     return name == "api_key" or (name == "body" and "method" in dir(value))
 
 
@@ -184,7 +184,10 @@ def _placeholder(value: Any, attributes: dict[str, Any]) -> list[Any]:
 
 
 def _strings(parameters: Any, levels: int = 2) -> Iterator[str | bytes]:
-    """Yields a secret string itself, or the strings among SQL parameters: one row, or a list of rows."""
+    """Yields the strings in the value of an error's secret attribute, up to ``levels`` collections deep.
+
+    The value is an API key, or the parameters of an SQL statement.
+    """
     if type(parameters) in (str, bytes):
         yield parameters
     elif levels and isinstance(parameters, Mapping | list | tuple):
@@ -225,10 +228,10 @@ def _is_dynamic(value: Any) -> bool:
 
 
 def _made_up(value: Any) -> Iterator[tuple[str, Any]]:
-    """Yields the name and value of each short scalar that an object provides through ``__getattr__``.
+    """Yields the name and value of each dynamic attribute of an object, if the value is a short scalar.
 
-    The candidates are the items of the object, if it is a dict, and of the dicts in its attributes, as in
-    Stripe's library.
+    ``__getattr__`` cannot list its names, so this tries the keys of any dict that the object is or holds.
+    Stripe's library keeps its attributes that way.
     """
     if isinstance(value, Placeholder) or not _is_dynamic(value):
         return
@@ -247,12 +250,12 @@ def _name_of(kind: type) -> list[str]:
 def rebuild_error(
     form: dict[str, Any], missing: Callable[[str], NoReturn], warn: Callable[[str], None]
 ) -> BaseException:
-    """Rebuilds an exception from the result of `encode_error`.
+    """Rebuilds a step's exception from the JSON values that `encode_error` has returned.
 
-    Raises any `Exception` if the exception's class cannot be rebuilt.
+    If that is impossible, this function may fail with any type of `Exception`.
 
     Args:
-        missing: called with a description when the handler uses a part of the error that is not stored.
+        missing: called with a description if the handler later needs more of the error than was stored.
         warn: called with the name of a class that is not loaded. Its base classes are used instead.
     """
     is_built = False

@@ -41,7 +41,7 @@ from chronosd.wording import is_lazy_text
 _log = logging.getLogger("chronosd.worker")
 
 MAX_VALUE = 64 * 1024
-"""The maximum size of a cursor, and of a signal's value, in bytes."""
+"""The maximum size of the value of ``task.cursor``, and of a signal's value, in bytes."""
 
 MAX_RESULTS = 32 * 1024 * 1024
 """The maximum total size of the results of a task's steps and children, in bytes.
@@ -86,7 +86,8 @@ class Store(Protocol):
     def may_replay(self) -> bool:
         """Whether the results of earlier attempts may be replayed without asking Redis first.
 
-        With ``redis.confirm``, they may still be unconfirmed. Storing a field confirms them.
+        With ``redis.confirm``, replicas or the disk must have the results first. Storing any field waits for
+        that confirmation.
         """
 
     def store(self, field: str, value: bytes) -> Awaitable[None]:
@@ -105,9 +106,9 @@ class Store(Protocol):
         """
 
     def continue_as_clean_up(self) -> None:
-        """Lets a cancelled attempt continue like that of a task that was woken to clean up.
+        """Lets the attempt of a cancelled task go on, so that it can run its clean-up.
 
-        `stopped_by` becomes empty again.
+        The attempt no longer counts as interrupted: `stopped_by` becomes empty.
         """
 
 
@@ -189,9 +190,9 @@ class Ledger:
         return self.has_result(name) or Field.STEP + name in self._failed_waits
 
     def is_orphan(self, child: str) -> bool:
-        """Whether the task has been resumed after it was cancelled in a wait for this child.
+        """Whether this child was cancelled together with the task, before the task was resumed.
 
-        lua/parts/orphans.lua writes the note.
+        lua/parts/orphans.lua records such children.
         """
         return note_field(f"orphan {child}") in self._notes
 
@@ -239,10 +240,10 @@ class Ledger:
             raise Interrupted("request")
 
     def reach(self, call: Call, work: Work) -> bool:
-        """Prepares ``work`` for a step or wait that is about to begin.
+        """Records on ``work`` which branch runs a step or wait, and whether that call is unfinished.
 
-        Returns whether the call is unfinished: False if it only replays an outcome, or is an outer step that
-        leads to the open waits.
+        Returns True if it is unfinished. Returns False if the call only replays an outcome, or is an outer
+        step that runs again to get back to a nested wait.
         """
         is_unfinished = self.clean_up.is_unfinished(call.name, self._has_ended(call.name))
         work.is_unfinished = is_unfinished and not self.stopped_by
@@ -250,7 +251,7 @@ class Ledger:
         return is_unfinished
 
     def stop_if_cancelled(self, call: Call) -> None:
-        """Raises the task's cancellation, if any, in an unfinished step or wait that cannot be parked.
+        """If the task is cancelled, raises the cancellation at once, in a step or wait without ``await``.
 
         A call that belongs to the clean-up continues instead.
         """
@@ -264,9 +265,10 @@ class Ledger:
             raise (asyncio.CancelledError if self.is_async() else Interrupted)("request")
 
     async def park_if_cancelled(self, call: Call, work: Work) -> None:
-        """Raises the task's cancellation, if any, in an awaited step or wait outside the clean-up.
+        """If the task is cancelled, raises the cancellation in an awaited step or wait.
 
-        The branch is parked first, so that all branches get the cancellation together.
+        The branch first waits for the other branches, so that all get the cancellation together. A call that
+        belongs to the clean-up continues instead.
         """
         clean_up = self.clean_up
         self._begin_clean_up_in_place(work.branch)
@@ -280,9 +282,9 @@ class Ledger:
         self.suspension.begin_clean_up()
 
     def _begin_clean_up_in_place(self, branch: Branch | None) -> None:
-        """Begins the clean-up in this attempt, if the handler was cancelled while it ran.
+        """Lets a handler that was cancelled while running clean up at once, not in a later attempt.
 
-        Does nothing unless this is the first step or wait with which the handler reacts to the cancellation.
+        This takes effect at the first step or wait of its ``except`` or ``finally`` block.
         """
         clean_up, store = self.clean_up, self.store
         if store is None or store.stopped_by != "request" or clean_up.is_cancelled or clean_up.is_in_place:
@@ -340,14 +342,14 @@ class Ledger:
             )
 
     def working(self, call: Call) -> Work:
-        """Returns a context in which a step or wait counts as running, from its beginning to its end."""
+        """Returns a context manager within which a step or wait is registered as being in progress."""
         return self.suspension.work(call.field)
 
     async def begin_async(self, call: Call) -> None:
         """Begins an awaited step or wait, or raises if the attempt must not continue.
 
-        If the handler cancelled this call in an earlier attempt, waits for a limited time for it to do so
-        again.
+        The handler may have cancelled this call in an earlier attempt, as with ``asyncio.timeout``. The call
+        then waits a limited time to be cancelled again.
         """
         self.suspension.refuse_if_stopped(call.name)
         self.suspension.check()
@@ -375,19 +377,20 @@ class Ledger:
             self.store_soon({call.field: raw} if raw else {})
 
     def end_running(self, name: str) -> bool:
-        """Empties the clean-up note of a step that has ended, and whose outcome is about to be stored.
+        """Records that a step has ended, and withdraws the note that the task has a clean-up.
 
-        Returns whether the step had such a note. The note stays while other steps that need it are running.
+        That note covers a kill of the worker during a step, so it stays while another step is running.
+        Returns whether the note was stored for this step.
         """
         if is_noted := self.clean_up.end_running(name):
             self.store_soon(self.clean_up.work_note())
         return is_noted
 
     def note_failure(self, call: Call) -> None:
-        """Treats a failed step with a clean-up note as interrupted, if the worker has cancelled the attempt.
+        """Forgets a step's error if the worker has interrupted the attempt in the meantime.
 
-        The step's error may bypass the clean-up's block. The error is therefore forgotten, so that the replay
-        of a cancelled task gets the cancellation at this step.
+        Replaying the error could bypass the handler's ``except CancelledError`` block. Without the error, the
+        next attempt of a cancelled task gets the cancellation at this step.
         """
         if self.stopped_by:
             self.clean_up.note_failure_after_stop()
@@ -395,7 +398,10 @@ class Ledger:
                 self.store_soon({call.field: FORGOTTEN})
 
     def note_progress(self) -> None:
-        """Marks the current branch's step errors as handled, after a finished step or at a wait."""
+        """Marks the current branch's step errors as handled, so that a retry usually replays them.
+
+        Call this once the branch has finished a step or reached a wait.
+        """
         self.errors.note_progress(self.suspension.root)
 
     def note_success(self, call: Call) -> None:
@@ -407,7 +413,8 @@ class Ledger:
     def replay_error(self, call: Call, call_site: Hashable) -> None:
         """Raises the error that an earlier attempt has stored for this call of a step, if there is one.
 
-        Otherwise warns if the step is about to be called again after the handler has acted on its error.
+        If a failed step is retried instead, warns if the handler has already reacted to the failure with
+        other steps.
         """
         self.errors.replay(call, call_site, self._repeat_step)
         if not self.has_result(call.name):
@@ -416,8 +423,8 @@ class Ledger:
     def _repeat_step(self, call: Call, raw: bytes) -> NoReturn:
         """Ends the attempt, so that the next attempt calls a step again instead of replaying its error.
 
-        This happens when the handler uses a part of the error that is not stored. ``raw`` replaces the stored
-        error.
+        This happens if the handler needs more of the error than was stored. ``raw`` overwrites the stored
+        error, and says why the step is repeated.
         """
         if self.suspension.is_over:
             raise AttributeError(f"step {call.name!r}: this part of its error is not stored")
@@ -426,7 +433,7 @@ class Ledger:
         self.suspension.postpone(call.name, RetryIn(0, reason, charge=False))
 
     def count(self, name: str, raw: bytes) -> None:
-        """Adds a value to the total size of the task's steps, and archives the task beyond the limits."""
+        """Counts a step towards `MAX_NAMES` and `MAX_RESULTS`, and archives the task if one is exceeded."""
         field = Field.STEP + name
         self.names_size += 0 if field in self.waits else len(field)
         self._results_size += len(raw)
@@ -453,7 +460,10 @@ class Ledger:
         self.suspension.refuse(name, refusal)
 
     def frozen_outcome(self) -> Outcome | None:
-        """Returns the outcome of a frozen attempt that has ended, and stores the fields for its sleep."""
+        """Returns the outcome of a frozen attempt that has ended; None if an interruption has frozen it.
+
+        Before a sleep, also prepares the next attempt's notes.
+        """
         self.store_soon(self.suspension.shorten())
         outcome = self.suspension.outcome
         if isinstance(outcome, Sleeping) and outcome.wait is None:  # the timer is stored as done

@@ -26,10 +26,10 @@ from chronosd.task import Task, running_task
 _log = logging.getLogger("chronosd.worker")
 
 GRACE_S: Final = 5.0
-"""How long an attempt waits for a branch that does I/O outside steps, in seconds.
+"""How long a task delays its sleep for a branch that is busy outside steps, in seconds.
 
-The time counts from the end of the last step or wait. It is limited because such a branch cannot be
-distinguished from an endless heartbeat.
+The time counts from the end of the last step or wait. It is limited because the branch may be an endless
+loop, such as one that sends heartbeats.
 """
 
 EVENT_POLL_S: Final = 1.0
@@ -40,13 +40,13 @@ Parked waits poll for their events again while other branches are busy.
 """
 
 _LOOP_ITERATIONS: Final = 5
-"""The number of event loop iterations that callbacks get to pass a branch's end on to its waiters."""
+"""How many event loop iterations to allow for a finished branch to wake the branches that await it."""
 
 _LOG_SHIELDED: Final = getattr(asyncio.tasks, "_log_on_exception", None)
 """The callback with which Python 3.14 logs the exception of a task whose ``shield`` was cancelled."""
 
 _CANCEL_ITERATIONS: Final = 20
-"""The number of event loop iterations that a cancellation gets to pass down nested task groups.
+"""How many event loop iterations to allow for a cancellation to spread through nested asyncio task groups.
 
 Only then are the remaining branches cancelled, because a second cancellation would interrupt a clean-up.
 """
@@ -55,35 +55,45 @@ POLL_S: Final = (0.001, 0.05)
 """The initial and the maximum interval at which busy branches are checked, in seconds."""
 
 _reported_limits: set[tuple[str, str]] = set()
-"""The pairs of a task kind and a time limit around a wait that this process has already warned of."""
+"""The warnings that this process has logged about waits inside a limit such as ``asyncio.timeout``.
+
+Each item is a task's kind and the limit's name.
+"""
 
 
 class Work:
-    """A step or wait that is in progress. Unless it is parked, it keeps the attempt from ending in a sleep.
+    """One call of a step or wait that is in progress.
 
-    While it is entered as a context manager, it is a member of ``working``, the attempt's set of such calls.
-    ``on_error`` is called just before an exception ends it, and ``on_end`` after any end.
+    The task does not go to sleep until each call has ended or is blocked in a wait. As a context manager, the
+    object adds itself to ``working``, the attempt's set of calls in progress. ``on_error`` is called just
+    before an exception ends the call, and ``on_end`` after any end.
     """
 
     def __init__(
         self, field: str, working: set[Work], on_error: Callable[[], None], on_end: Callable[[], None]
     ) -> None:
         self.field = field
-        """The hash field for the call's error, which also identifies the call."""
+        """The unique id of this call of a step or wait. It is also the hash field for the call's error."""
         self.began_at = time.monotonic()
         self._working, self._on_error, self._on_end = working, on_error, on_end
         self._previous = _current_work.get()
         self.outer = enclosing_work(working)
-        """The enclosing step, whose function has made this call; None if the call is not nested."""
+        """The outer step whose function has called this step or wait; None if there is none."""
         self.parked = 0
         """The number of parked waits within this call, including the call itself."""
         self.is_cut_short = False
-        """Whether the attempt has ended within this call, so that its result or error does not count."""
+        """Whether the attempt was frozen during this step or wait, as by a wait in a step's function.
+
+        The step's result or error then does not count.
+        """
         self.is_unfinished = False
-        """Whether the call is more than a replay, and began before the worker interrupted the attempt."""
+        """Whether this step or wait still has work to do, and is not merely replayed.
+
+        It is False if the worker had already interrupted the attempt when the call began.
+        """
         self.is_wait = False
         self.branch: Branch | None = None
-        """The branch that awaits this call; None in a thread, or until `Ledger.reach` has set it."""
+        """The branch that awaits this step or wait; None in a thread, or before the call begins its work."""
 
     @property
     def name(self) -> str:
@@ -117,8 +127,8 @@ _current_work: ContextVar[Work | None] = ContextVar("chronosd_work", default=Non
 def enclosing_work(working: set[Work]) -> Work | None:
     """Returns the step or wait within which the current code runs; None if there is none.
 
-    Only calls of the attempt that owns ``working`` count, because a child that runs inline has its own
-    attempt.
+    ``working`` is the current attempt's set of calls in progress. Calls of other attempts are ignored,
+    because a test may run a child task directly inside its parent's wait.
     """
     work = _current_work.get()
     return work if work is not None and work._working is working else None
@@ -152,7 +162,7 @@ class Parking:
         self._parked: dict[Branch, tuple[asyncio.Future[None], Sleep]] = {}
         self._ending: BaseException | None = None
         self._owned: dict[Branch, int] = {}
-        """The branches that are to end with the handler, each with its earlier number of cancel requests."""
+        """The branches to cancel with the handler, each with its ``cancelling()`` count from before that."""
         self._stopped: set[Branch] = set()
         self._has_cancelled = self._is_cancelling = self._is_closed = False
         self._handle: asyncio.Handle | None = None
@@ -232,9 +242,9 @@ class Parking:
             callback(*args)
 
     def _check(self, earlier: Snapshot | None = None) -> None:
-        """Ends the attempt if it is idle in two equal snapshots, or if the grace period is over.
+        """Ends the attempt if none of its branches can continue, and otherwise schedules another check.
 
-        Otherwise schedules another check.
+        A branch that is busy outside steps delays the end only for a limited time.
         """
         if not self._parked or self._is_closed:
             return
@@ -302,9 +312,10 @@ class Parking:
                 )
 
     def _end(self, snapshot: Snapshot) -> None:
-        """Freezes the attempt and stops its handler, or cancels the handler of a task that has to clean up.
+        """Unwinds the handler, once none of its branches can continue.
 
-        The asyncio tasks that libraries have started keep running.
+        The attempt is frozen first, unless the task was cancelled and has to run its clean-up. The asyncio
+        tasks that libraries have started keep running.
         """
         clean_up = self._attempt.clean_up
         if clean_up.is_due and self._attempt.refusal is None:
@@ -378,16 +389,19 @@ class Parking:
             future.cancel()
 
     def _cancel_owned(self, reason: str) -> None:
-        """Cancels the handler's branches that its own cancellation has missed, as under ``asyncio.wait``."""
+        """Cancels each of the handler's branches that was not cancelled along with the handler.
+
+        For example, ``asyncio.wait`` does not pass a cancellation on.
+        """
         owned, self._owned = self._owned, {}
         for branch, requests in owned.items():
             if branch.cancelling() == requests:
                 branch.cancel(reason)
 
     def close(self) -> None:
-        """Cancels the parked waits and `_owned` branches that remain after the handler has ended.
+        """Cancels the parked waits that remain after the handler has ended. Thread-safe.
 
-        Thread-safe.
+        If this object has unwound the handler, the handler's other branches are cancelled too.
         """
         self._is_closed = True
         if self._has_cancelled and self._root is not None:

@@ -8,10 +8,11 @@ from typing import Any, Final, NoReturn
 
 DYNAMIC: Final = "__getattr__"
 TEXT: Final = "__str__"
-"""Flags that are stored among the names of a placeholder's missing attributes.
+"""Flags that describe the object for which a `Placeholder` stands.
 
 `DYNAMIC` means that the object's class has dynamic attributes, and `TEXT` that the object is a string or
-bytes. Version 0.5 ignores the flags in that position.
+bytes. The flags are stored in the list of the object's omitted attributes, so that workers of version 0.5
+ignore them.
 """
 
 
@@ -65,9 +66,9 @@ class Placeholder:
 
 
 class LostText(Placeholder):
-    """A placeholder for a string of an error that was too long to store, or secret.
+    """A placeholder for a string that was too long or too secret to store with a step's error.
 
-    Even printing it counts as using its missing content.
+    Any use of the string, even printing it, makes the task call the step again to get the real error.
     """
 
     def __repr__(self) -> str:

@@ -44,12 +44,13 @@ Each ``gather`` or ``TaskGroup`` needs two iterations to pass an outcome on.
 """
 
 _SHARE_OF_TIMEOUT: Final = 0.1
-"""The fraction of its timeout that an attempt may spend waiting for turns that it has not reached."""
+"""The fraction of its timeout that an attempt may wait for late branches, to replay steps in order."""
 
 _SHARE_OF_WAIT: Final = 0.5
-"""The fraction of an ``asyncio.wait`` timeout that a replay may spend waiting for unreached turns.
+"""The fraction of the timeout of ``asyncio.wait`` that a replay may wait for late branches.
 
-This applies to an ``asyncio.wait`` around a step, whose timeout cancels nothing when it expires.
+Results are held back meanwhile, to keep their order. This timeout cancels nothing, so chronosd would not
+notice that the delay has made it expire.
 """
 
 _NO_WAITING: Final = note_field("hurry")
@@ -57,12 +58,13 @@ _NO_WAITING: Final = note_field("hurry")
 Past = Literal["none", "open", "ended", "repeated", "cancelled"]
 """The state in which earlier attempts have left a call of a step or wait.
 
-``repeated`` means that the call has an error that cannot be replayed, so that it is made again.
+``repeated`` means that the step has failed, but too little of its error is stored to replay it, so the step
+is called again.
 """
 
 
 class StoredTurn(NamedTuple):
-    """The stored turn of a result or error of an earlier attempt, with the call that it belongs to."""
+    """A turn that an earlier attempt has stored: which step or wait ended at this position, and how."""
 
     number: int
     call: Call
@@ -70,7 +72,10 @@ class StoredTurn(NamedTuple):
 
 
 class Turn:
-    """The position of one awaited step or wait in the order of outcomes, and a context for that call."""
+    """The position of one awaited step or wait in the order in which the handler gets outcomes.
+
+    As a context manager, it frees that position on exit.
+    """
 
     __slots__ = ("_order", "branch", "call", "future", "gather", "number", "overlaps", "past")
 
@@ -79,13 +84,16 @@ class Turn:
     ) -> None:
         self._order, self.call, self.past, self.branch = order, call, past, branch
         self.overlaps = overlaps
-        """The number of calls outside the handler's own branch that had ended when this call began."""
+        """How many steps and waits had ended outside the handler's own branch when this one began.
+
+        This serves to detect concurrent calls.
+        """
         self.number = 0
         """The turn of the call's outcome, counted from 1; 0 if the call has no turn."""
         self.gather: object | None = None
-        """Identifies the ``gather`` that directly receives the call's result, if any (`gather_of`).
+        """Identifies the ``asyncio.gather`` that directly receives this step's or wait's result, if any.
 
-        It is None for an error, which ends a ``gather`` at once.
+        It is None if the step or wait has failed, because an error ends a ``gather`` at once.
         """
         self.future: asyncio.Future[None] | None = None
         """The future on which the call waits for its turn; None if it has not had to wait."""
@@ -103,9 +111,9 @@ class ReplayOrder:
     Turns apply in only one event loop, and calls in threads have none.
 
     Args:
-        last: the highest turn that the task has used, even for an outcome that it has dropped since.
-        children: for the name of each wait whose child may still run, whether the last stored outcome may
-            cancel that wait.
+        last: the highest turn that the task has used, even if that outcome no longer counts.
+        children: the waits whose child tasks may still run, keyed by name. A value is True if the handler may
+            cancel the wait in reaction to the last stored outcome.
         notes: the names of the task's hash fields that are notes.
         store: writes hash fields without waiting.
     """
@@ -126,14 +134,15 @@ class ReplayOrder:
         for turn in self._stored.values():
             self._by_scope.setdefault(scope_of(turn.call.field), []).append(turn)
         self._pending: dict[float, Turn | None] = {turn.number: None for turn in self._stored.values()}
-        """The outcomes that the handler has yet to receive, keyed by turn; None until the call has one."""
+        """The steps and waits whose outcomes the handler has yet to get, by turn number; None until ready."""
         self._wait_turns = {
             name: last + (-1 if is_early and last else 1) * count / (len(children) + 1)
             for count, (name, is_early) in enumerate(children.items(), 1)
         }
-        """The turns of the waits for children that the replay has not reached yet, keyed by name.
+        """The turns that are reserved for waits whose children may still run, keyed by name.
 
-        These fractional turns precede all new outcomes, and also a stored outcome that may cancel the wait.
+        Later outcomes are held back until the replay reaches these waits. The numbers are fractions, to fit
+        between other turns.
         """
         self._pending |= dict.fromkeys(self._wait_turns.values())
         self._numbers = sorted(self._pending)
@@ -141,24 +150,27 @@ class ReplayOrder:
         self._waiting: set[Turn] = set()
         self._unfinished: dict[str, Turn] = {}
         self._begun = self._ended = 0
-        """The numbers of steps and waits that have begun and ended outside the handler's own branch."""
+        """Two counters: how many steps and waits have begun, and ended, outside the handler's own branch."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: Task[Any] | None = None
         self._handle: asyncio.Handle | None = None
         self._previous: Turn | None = None
-        """The call whose outcome was delivered last; None once `_GAP` loop iterations have passed."""
+        """The step or wait whose outcome the handler has just received; None once the next may follow."""
         self._highest = 0
         self._ahead: set[int] = set()
-        """The turns that were delivered early, because no branch could otherwise reach an earlier turn."""
+        """The turn numbers of the outcomes that the handler got out of order, to avoid a deadlock."""
         self.waited_s = 0.0
         """The total seconds for which outcomes have waited for turns that the replay had not reached."""
         self._max_wait_s = 0.0 if _NO_WAITING in notes else math.inf
         self._grace_s = GRACE_S
-        """The seconds that remain of the grace period for unreached turns, after which they are skipped."""
+        """How many more seconds a replay waits for a late branch before it departs from the stored order."""
         self._shares_lock = self._has_warned = False
 
     def enter(self, call: Call, past: Past) -> Turn:
-        """Registers an awaited step or wait that is beginning. Returns its `Turn`, with any stored number."""
+        """Registers an awaited step or wait that is beginning, and returns its `Turn`.
+
+        ``past`` tells how far earlier attempts got with this call.
+        """
         if not self._applies_in(asyncio.get_running_loop()):
             return Turn(self, call, past, None, 0)
         turn = self._unfinished[call.name] = Turn(self, call, past, asyncio.current_task(), self._ended)
@@ -245,9 +257,10 @@ class ReplayOrder:
         self._advance()
 
     def _repeat_without_waiting(self, turn: Turn) -> None:
-        """Ends the attempt, because the handler has cancelled a call that only waited for an unreached turn.
+        """Repeats the attempt, because the handler has cancelled a step whose outcome was held back.
 
-        The attempt is repeated, and later attempts do not wait for such turns.
+        The outcome was waiting for a late branch, so the handler's time limit may have expired only for that
+        reason. Later attempts do not wait for late branches.
         """
         if self._suspension.is_live and _NO_WAITING not in self._notes:
             self._store({_NO_WAITING: FORGOTTEN})
@@ -255,7 +268,7 @@ class ReplayOrder:
             self._suspension.postpone(turn.call.name, RetryIn(0, reason, charge=False))
 
     def leave(self, turn: Turn) -> None:
-        """Removes a call that has ended, with or without an outcome, so that later turns can proceed."""
+        """Removes a step or wait that has ended from the pending turns, so that later turns can proceed."""
         if turn.branch is None:
             return
         self._ended += turn.branch is not self._suspension.root
@@ -272,16 +285,19 @@ class ReplayOrder:
         return self._pending.get(self._first()) is None
 
     def _follows_at_once(self, turn: Turn) -> bool:
-        """Whether a call's outcome may be delivered at once, without waiting for more loop iterations.
+        """Whether the handler may get a step's or wait's outcome without more event loop iterations.
 
-        That is so if the event loop has passed on the previous outcome, or if both results go to the same
-        ``gather``, which hides their order.
+        That is so if the previous outcome has had time to reach the handler, or if both results go to the
+        same ``gather``, which hides their order.
         """
         previous = self._previous
         return previous is None or (turn.gather is not None and turn.gather is previous.gather)
 
     def _advance(self) -> None:
-        """Resumes the call whose turn is next, or watches the branches if that call is not reached yet."""
+        """Resumes the step or wait whose turn is next, if its outcome is ready.
+
+        Otherwise starts polling whether any branch can still produce that outcome.
+        """
         if not self._waiting or self._loop is None or self._loop.is_closed():
             return
         turn = self._pending.get(self._first())
@@ -303,9 +319,10 @@ class ReplayOrder:
         self._handle = reschedule(self._loop, self._handle, delay_s, callback, *args)
 
     def _watch(self, before_s: float, began_at: float, poll_s: float, earlier: Snapshot | None) -> None:
-        """Polls the branches, and skips the next turn once no branch can reach it, or after a time limit.
+        """Polls the branches while the next outcome in the stored order is missing.
 
-        ``before_s`` is the value of `waited_s` when this polling began.
+        Gives up once all branches are idle, or after a time limit. ``before_s`` is how long the attempt has
+        waited for previous outcomes.
         """
         self._handle = None
         if not self._waiting or not self._is_next_missing():
@@ -341,17 +358,17 @@ class ReplayOrder:
             self._schedule(poll_s, self._watch, before_s, began_at, poll_s, snapshot if is_idle else None)
 
     def _may_get_lock(self, snapshot: Snapshot) -> bool:
-        """Whether a branch waits for a lock or semaphore that code outside the attempt may release."""
+        """Whether a branch waits for a lock that an asyncio task outside the attempt seems to share."""
         locks = snapshot.locks()
         if locks and not self._shares_lock:
             self._shares_lock = is_held_elsewhere(locks, snapshot.awaited)
         return bool(locks) and self._shares_lock
 
     def _pass_over(self, *, is_overdue: bool) -> None:
-        """Stops waiting for a turn that the replay has not reached.
+        """Stops waiting for the missing step or wait that is next in the stored order.
 
-        If a new outcome is waiting, it is delivered first, also in later attempts. Otherwise the unreached
-        turns are dropped.
+        If another step has just ended for the first time, its outcome goes ahead, also in later attempts.
+        Otherwise the missing turns are skipped. ``is_overdue`` tells whether time has run out.
         """
         if self._first() in self._wait_turns.values():
             before = math.ceil(self._first())
@@ -391,9 +408,10 @@ class ReplayOrder:
 
 
 def _key(call: Call, is_error: bool) -> str:
-    """Returns the key of a stored turn: the call's hash field for an error, or its name for a result.
+    """Returns the dict key under which the stored turn of a step or wait is looked up.
 
-    Each call has its own error, but all calls of one name share the result.
+    A step can fail several times, so an error is keyed by the hash field of its call. A step has only one
+    result, which is keyed by the step's name.
     """
     return call.field if is_error else call.name
 

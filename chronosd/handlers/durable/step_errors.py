@@ -43,14 +43,14 @@ _log = logging.getLogger("chronosd.worker")
 MAX_ERROR_BYTES: Final = 64 * 1024
 MAX_ERRORS_BYTES: Final = 2 * 1024 * 1024
 MAX_ERRORS: Final = 1000
-"""The maximum size of one stored step error, and the maximum total size and number for a task.
+"""Three limits for a task's stored step errors, which do not count towards the limit for results.
 
-Errors do not count towards the limit for results.
+`MAX_ERROR_BYTES` limits one error, `MAX_ERRORS_BYTES` their total size, and `MAX_ERRORS` their number.
 """
 
 _BODIES_BYTES: Final = MAX_ERRORS_BYTES // 4
 _DETAILS_BYTES: Final = MAX_ERRORS_BYTES // 2
-"""The total sizes of a task's stored errors beyond which new errors are stored with less detail.
+"""Two thresholds for the total size of a task's stored errors, beyond which new errors lose detail.
 
 Beyond `_BODIES_BYTES`, an error loses its long HTTP body. Beyond `_DETAILS_BYTES`, it also loses its stack
 and long strings. More errors then fit.
@@ -90,9 +90,9 @@ class _Raised:
 
     field: str
     source: object
-    """The `Call` that has raised the error, or the exception itself if a child has failed.
+    """The `Call` of the step or wait that has raised; for a failed child task, the exception itself.
 
-    Other exceptions are not kept, because their frames may be large.
+    A step's exception is not kept, because its frames may use much memory.
     """
     origin: _Origin
     branch: weakref.ref[object]
@@ -106,7 +106,7 @@ class _Raised:
 
 
 _failed_child: ContextVar[_Raised | None] = ContextVar("chronosd_failed_child", default=None)
-"""The latest failure of a child task in the current branch, which its later branches inherit."""
+"""The latest failure of a child task in the current branch. New branches inherit the value."""
 
 
 class StepErrors:
@@ -122,14 +122,15 @@ class StepErrors:
         self._size = sum(map(len, self._stored.values()))
         self._counts: Counter[tuple[str, str]] = Counter()
         self._raised: dict[int, _Raised] = {}
-        """The exceptions of this attempt's steps and waits, keyed by the `id` of their `source`."""
+        """The records of the exceptions of this attempt's steps and waits, keyed by ``id(record.source)``."""
         self._unhandled: list[_Raised] = []
         self._latest: tuple[BaseException, Call] | None = None
         """The latest error of a step and its call, to recognise the error even without its traceback."""
         self._begun: dict[Hashable, int] = {}
-        """For each call site, the number of exceptions that had been recorded when its latest step began.
+        """How many exceptions had been recorded when each call site last began a step.
 
-        The key is a result of `call_site_of`, or None for a child.
+        This shows whether a step has begun after a given error. The key None stands for ``task.run`` and
+        ``task.first``.
         """
         self._is_full = False
         self._has_warned = _WARNED in fields
@@ -138,17 +139,17 @@ class StepErrors:
         """The hash fields of the stored errors whose calls this attempt has reached."""
         self._abandoned: set[str] = set()
         self.reopened: dict[str, bytes] = {}
-        """The hash fields that let a rerun wait again for the children whose failures are not handled.
+        """The hash fields that reset the waits whose children have failed with an unhandled error.
 
-        All `SubtaskFailed` errors of the attempt share this dict as their ``reopened``, because ``gather``
-        raises only one of them.
+        They are stored when the task is archived, so that ``task run`` waits for those children again. All
+        `SubtaskFailed` errors of the attempt carry this one dict, because ``gather`` raises only the first.
         """
 
     def begin(self, name: str, outer_field: str) -> Call:
-        """Counts a call of a step or wait, and returns its `Call`, whose hash field includes the count.
+        """Returns the `Call` for a step or wait that is beginning.
 
-        ``outer_field`` identifies the enclosing step, if any. Nested calls are counted separately, because a
-        replay may skip the enclosing step's function.
+        The calls of each name are numbered, so that each has its own hash field for an error. Calls inside
+        the step ``outer_field`` are numbered separately, because a replay may skip that step's function.
         """
         scope = scope_within(outer_field)
         self._counts[scope, name] += 1
@@ -174,7 +175,7 @@ class StepErrors:
         return "ended" if "raised" in form else "cancelled" if "cancelled_after" in form else "repeated"
 
     def cancelled_after(self, call: Call) -> float | None:
-        """Returns the seconds after which an earlier attempt cancelled this call; None if none did."""
+        """Returns how many seconds a step or wait had run when an earlier attempt cancelled it, or None."""
         after_s: float | None = self._form(call.field).get("cancelled_after")
         return after_s
 
@@ -183,8 +184,8 @@ class StepErrors:
 
         Args:
             call_site: the step's call site, from `call_site_of`.
-            repeat: called if the handler later uses a part of the error that is not stored. It gets the value
-                to store, and ends the attempt so that the next one calls the step again.
+            repeat: called if the handler later needs more of the error than was stored. It must overwrite the
+                error with the given bytes and end the attempt, so that the step is called again.
         """
         form = self._form(call.field)
         if form:
@@ -221,9 +222,9 @@ class StepErrors:
         )
 
     def warn_if_acted_on(self, call: Call) -> dict[str, bytes]:
-        """Warns if a step is about to be called again, although the handler may have reacted to its error.
+        """Warns if a failed step is retried, although the handler may have compensated for the failure.
 
-        Warns only once per task, and returns the hash fields to store for that.
+        Warns only once per task. Returns the hash field that records the warning, if one was logged.
         """
         if self._has_warned or call.field not in self._acted_on:
             return {}
@@ -238,11 +239,11 @@ class StepErrors:
         return {_WARNED: FORGOTTEN}
 
     def has_left_path(self, call: Call) -> bool:
-        """Whether the success of a repeated call makes the replay diverge from an earlier attempt.
+        """Whether a step's success contradicts what an earlier attempt did after that step had failed.
 
-        That is so if the handler had acted on the call's earlier error, by beginning a step or child in its
-        ``except`` or ``finally`` block. A handler that makes the same call again after such an error is
-        polling. It only gets its result sooner, and does not diverge.
+        A failed step is called again if its error cannot be replayed. Its success is a contradiction if the
+        handler had reacted to the error with another step or a child. A polling loop that repeats the failed
+        call is exempt, because it merely gets its result sooner.
         """
         form = self._form(call.field) if call.field in self._repeated else {}
         if not form.get("acted"):
@@ -284,7 +285,10 @@ class StepErrors:
         return self._admitted(call, raw)
 
     def _with_error(self, form: dict[str, Any], error: Exception) -> bytes:
-        """Encodes an error for storing: ``form``, plus as much of the exception as the limits allow."""
+        """Returns the JSON to store for a step's error: the summary ``form``, plus the exception itself.
+
+        Details are left out if the task's errors would be too large.
+        """
         for with_bodies, limit in ((True, _BODIES_BYTES), (False, _DETAILS_BYTES)):
             raw = _encoded(form | {"raised": encode_error(error, with_details=True, with_bodies=with_bodies)})
             if len(raw) <= MAX_ERROR_BYTES and self._size + len(raw) <= limit:
@@ -292,9 +296,9 @@ class StepErrors:
         return _encoded(form | {"raised": encode_error(error, with_details=False, with_bodies=False)})
 
     def record_cancellation(self, call: Call, after_s: float) -> bytes | None:
-        """Records that the handler has cancelled a step or wait.
+        """Records that the handler has cancelled a step or wait, ``after_s`` seconds after it began.
 
-        Returns the value to store for it, if any.
+        Returns the JSON to store; None if it is already stored, or the task has too many errors.
         """
         self._note(call.field, call, "cancellation")
         if self.cancelled_after(call) is not None:
@@ -306,10 +310,10 @@ class StepErrors:
         self._abandoned.add(name)
 
     def record_child(self, field: str, error: BaseException, reopened: bytes) -> None:
-        """Records the failure of a child task, which the child's wait stores itself.
+        """Records that a child task has failed. The wait for the child stores the failure in ``field``.
 
-        Unless the handler handles the failure, a rerun waits for the child again. ``reopened`` is the value
-        of ``field`` for that rerun.
+        ``reopened`` is that field's value without the failure. It is written back if the handler does not
+        handle the failure, so that ``task run`` waits for the child again.
         """
         self.reopened[field] = reopened
         self._note(field, error, "child")
@@ -346,16 +350,16 @@ class StepErrors:
         return None
 
     def discard(self, call: Call) -> bool:
-        """Drops a call's stored error from memory, as after its success. Returns whether there was one."""
+        """Removes the error of a step's call from memory, not from Redis. Returns whether there was one."""
         raw = self._stored.pop(call.field, b"")
         self._size -= len(raw)
         return bool(raw)
 
     def note_reaction(self, call_site: Hashable) -> dict[str, bytes]:
-        """Marks the step errors that are being handled as acted on, because a step or child is beginning.
+        """Records that the handler reacts to step errors, by beginning another step or a child task.
 
-        These are the errors of the current ``except`` and ``finally`` blocks. Returns the hash fields to
-        store.
+        This applies to the errors of the open ``except`` and ``finally`` blocks. Repeating the failed steps
+        may be harmful afterwards. Returns the hash fields to store.
         """
         if not self._raised:
             return {}
@@ -373,10 +377,10 @@ class StepErrors:
         return fields
 
     def note_progress(self, root: object) -> None:
-        """Marks the current branch's step errors as handled, after a finished step or at a wait.
+        """Marks the current branch's step errors as handled, once it has finished a step or reached a wait.
 
-        The handler's own branch, ``root``, also handles the errors of finished branches, which it has
-        received from ``gather`` or the like.
+        A retry usually replays handled errors, instead of calling their steps again. In the handler's own
+        branch, ``root``, this also marks the errors of finished branches, as collected by ``gather``.
         """
         if not self._unhandled:
             return
@@ -398,9 +402,9 @@ class StepErrors:
         return {raised for error in errors for raised in self._origins(error)}
 
     def _origins(self, error: BaseException) -> list[_Raised]:
-        """Returns the records of the steps and waits that have raised an exception.
+        """Returns the records of the steps and waits that have raised ``error``.
 
-        The calls are found through the local variable ``call`` of their frames in the traceback.
+        Each is identified by the local variable ``call`` of its frame in the traceback.
         """
         frames = (frame for frame, _ in walk_tb(error.__traceback__))
         sources = [frame.f_locals.get("call") for frame in frames if is_of_handlers(frame)]
@@ -412,22 +416,23 @@ class StepErrors:
         return [raised for raised in self._origins(error) if raised.origin != "cancellation"]
 
     def failures_behind(self, error: BaseException) -> list[BaseException]:
-        """Returns the errors of steps and children that have led to an exception.
+        """Returns the errors of steps and child tasks among ``error`` and its chain of causes.
 
-        The search through the exception's causes stops at a cancellation.
+        The causes of a ``CancelledError`` or `Interrupted` are not searched.
         """
         causes = _linked(error, lambda cause: is_cancellation(cause) or bool(self._failures(cause)))
         return [cause for cause in causes if self._failures(cause)] if self._raised else []
 
     def steps_of(self, failures: Iterable[BaseException]) -> set[str]:
-        """Returns the names of the steps and waits that have raised these errors from `failures_behind`."""
+        """Returns the names of the steps and waits that have raised these errors."""
         origins = (raised for failure in failures for raised in self._failures(failure))
         return {raised.field.partition(" ")[2] for raised in origins}
 
     def repeats_acted_on(self, error: BaseException, forgotten: Mapping[str, bytes]) -> bool:
-        """Whether an attempt after ``error`` would repeat a step to whose error the handler has reacted.
+        """Whether running the task again would repeat a failed step that the handler has reacted to.
 
-        ``forgotten`` is the result of `forget` for ``error``.
+        ``error`` has ended this attempt. ``forgotten`` has the hash fields of the step errors that are erased
+        for the next attempt.
         """
         if any(self._form(field).get("acted") for field in forgotten):
             return True
@@ -468,10 +473,11 @@ class StepErrors:
         }
 
     def _collected_with(self, fatal: set[_Raised]) -> set[_Raised]:
-        """Returns the errors that the handler has collected in the same loop as one of the ``fatal`` errors.
+        """Returns the step errors that the handler has collected together with a ``fatal`` one.
 
-        An error is collected if the handler has caught it and continued, without a step or child in its
-        ``except`` block. Errors of one loop have the same call site.
+        A fatal error has ended the attempt, as with ``raise errors[0]`` after a ``for`` loop. Errors belong
+        together if their steps have the same call site. An error is not collected if its ``except`` block has
+        begun a step or child.
         """
         errors = (raised for raised in self._raised.values() if raised.origin == "error")
         collected = {raised for raised in errors if raised.is_handled and not raised.is_acted_on}
@@ -479,7 +485,7 @@ class StepErrors:
         return {raised for raised in collected if raised.call_site in call_sites}
 
     def _is_followed(self, raised: _Raised) -> bool:
-        """Whether a child, or a step at another call site, has begun since the error, maybe in reaction."""
+        """Whether a step or child has begun since an error, except at the failed step's own call site."""
         begun = self._begun.items()
         return any(noted > raised.number for call_site, noted in begun if call_site != raised.call_site)
 
@@ -492,12 +498,12 @@ class StepErrors:
 
 
 def scope_within(outer_field: str) -> str:
-    """Returns the tag in the hash fields of calls nested in the step ``outer_field``; empty outside steps."""
+    """Returns a checksum of an outer step, for the hash fields of its nested calls; empty without one."""
     return f"{zlib.crc32(outer_field.encode()):x}." if outer_field else ""
 
 
 def scope_of(field: str) -> str:
-    """Returns the tag of the enclosing step (`scope_within`) in a call's hash field; empty if not nested."""
+    """Extracts the outer step's checksum from a nested call's hash field; empty if it is not nested."""
     scope, dot, _ = field.partition(" ")[0].removeprefix(error_field("", "").rstrip(" ")).rpartition(".")
     return scope + dot
 

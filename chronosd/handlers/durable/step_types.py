@@ -15,11 +15,12 @@ StepType = Literal["step", "sleep", "run", "wait_for", "first"]
 
 
 def is_usable(name: str, step_type: StepType, stored: bytes | Wait) -> bool:
-    """Whether a step or wait can use the result or open wait that an earlier attempt stored under its name.
+    """Whether a step or wait can use what an earlier attempt has stored under its name.
+
+    It cannot use the state of an unfinished wait from another `Task` method, as after a deployment.
 
     Raises:
-        SkipRetry: the step's type has changed so that the handler would get a wrong value, or would never
-            wake.
+        SkipRetry: the change of method would give the handler a wrong value, or keep the task from waking.
     """
     earlier = _type_of(stored)
     if earlier is None or earlier == step_type:

@@ -49,7 +49,7 @@ _log = logging.getLogger("chronosd.worker")
 
 CURSOR_S = 0.02
 PROGRESS_S = 1.0
-"""The maximum delay before a new cursor, or a progress report, is written to Redis, in seconds.
+"""The maximum delays before ``task.cursor`` and ``task.progress`` are written to Redis, in seconds.
 
 A crash loses only the updates of that period. The writes are delayed because loops set these values for every
 row.
@@ -70,7 +70,7 @@ class _Step(NamedTuple):
 
 
 class Steps:
-    """The steps, cursor and progress of one attempt, including the data that earlier attempts have stored.
+    """Implements ``task.step``, ``task.cursor`` and ``task.progress`` for one attempt of a task.
 
     Args:
         fields: the fields of the task's hash that earlier attempts have stored.
@@ -232,14 +232,15 @@ class Steps:
         """Whether the attempt must write to Redis before it calls or replays a step.
 
         Before a step's function is called, the write verifies that the attempt still owns the task. Before a
-        replay, it confirms the stored results (``redis.confirm``).
+        replay with ``redis.confirm``, it waits until replicas or the disk have the stored results.
         """
         return not (store.may_replay if Field.STEP + call.name in self._fields else store.is_verified)
 
     def _encoded_error(self, call: Call, error: Exception, step: _Step, turn: Turn | None) -> bytes | None:
-        """Records a step's error, and returns the value to store for it, if any.
+        """Registers a step's error in memory, and returns the JSON to write to Redis, if any.
 
-        Nothing is recorded while the attempt is ending. The failure of a child is stored by its wait instead.
+        Errors are ignored while the attempt is ending. So is the failure of a child task, which the wait for
+        that child stores.
         """
         if not self.ledger.is_live or isinstance(error, SubtaskFailed):
             return None
@@ -265,11 +266,11 @@ class Steps:
             ledger.refuse(step.name, error)
 
     def _encoded(self, step: _Step, work: Work, value: Any) -> tuple[bytes, str]:
-        """Encodes a step's result. Returns its JSON, and an error message that is usually empty.
+        """Encodes a step's result. Returns its JSON, and a reason to archive the task, usually empty.
 
-        The message is set if encoding has turned the result's keys into strings, which archives the task.
-        Such a result is still stored, as is a result that its type rejects, because a rerun of the dead
-        letter must not repeat the step. A result that cannot be encoded also archives the task.
+        There is a reason if JSON has changed the result, by turning dict keys into strings. The JSON is still
+        to be stored, even if it does not fit the return type, so that a rerun does not repeat the step. A
+        result that cannot be encoded archives the task at once.
         """
         if work.is_cut_short:  # the function has swallowed the exception that ends the attempt
             self.ledger.suspension.check()
@@ -333,7 +334,10 @@ class Steps:
         self.ledger.suspension.close()
 
     def time_out(self) -> None:
-        """Forgets the unhandled step errors after a timeout, so that their steps are retried. Thread-safe."""
+        """Makes the retry of a timed-out attempt call its failed steps again. Thread-safe.
+
+        Errors that the handler has already handled stay stored, and are replayed.
+        """
         self.ledger.store_soon(self.ledger.errors.forget(None))
 
     def end(self, error: BaseException) -> Outcome | None:
@@ -352,13 +356,13 @@ def outcome_of_error(task: Task[Any], error: BaseException) -> Outcome:
 def cause_of(task: Task[Any], error: BaseException) -> BaseException:
     """Returns the error to report for a handler that has raised ``error``.
 
-    With steps, ``error`` may only have unwound the handler: see `chronosd.handlers.durable.endings.cause`.
+    With steps, the real cause may be another error, such as a result that could not be stored.
     """
     return endings.cause(task.stored.ledger, error) if isinstance(task.stored, Steps) else error
 
 
 def fields_of(results: Mapping[str, Any], cursor: Any = None) -> dict[str, bytes]:
-    """Returns the hash fields that store these step results and this cursor, for the test clients."""
+    """Encodes step results and a value of ``task.cursor`` as hash fields, for the test clients."""
     fields = {Field.STEP + name: encode_unchecked(value) for name, value in results.items()}
     return fields if cursor is None else fields | cursor_fields(cursor, MAX_VALUE)
 

@@ -162,8 +162,7 @@ def rebuild_http(
 ) -> dict[str, Placeholder]:
     """Rebuilds the headers and the response that `encode_http` has stored in an error's JSON form.
 
-    Returns them keyed by attribute name. They replace the plain placeholders among the error's rebuilt
-    ``attributes``.
+    Returns them keyed by attribute name, to replace the generic `Placeholder` objects in ``attributes``.
     """
     rebuilt: dict[str, Placeholder] = {}
     classes: dict[str, Callable[[Placeholder, _Form], Placeholder]] = {
@@ -179,7 +178,7 @@ def rebuild_http(
 
 
 class _Headers(Placeholder):
-    """A placeholder for an error's HTTP headers, which knows all their names, and the stored values."""
+    """Stands in for a replayed error's HTTP headers. It has all names, but only the harmless values."""
 
     def __init__(self, placeholder: Placeholder, form: _Form) -> None:
         vars(self).update(vars(placeholder))

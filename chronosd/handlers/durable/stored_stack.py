@@ -49,5 +49,5 @@ def _frame(module: str, line: int, function: str) -> FrameType:
 
 
 def _template() -> Iterator[None]:
-    """The generator whose code is copied for each rebuilt frame, because it has a frame before it runs."""
+    """A dummy generator that supplies the frames for a replayed error's traceback, without being run."""
     yield

@@ -42,9 +42,10 @@ from chronosd.task import Task, running_task
 _log = logging.getLogger("chronosd.worker")
 
 _UNWIND_S: Final = 0.5
-"""How long an attempt that ends in a sleep waits for its branches to end, in seconds.
+"""How long a task that goes to sleep waits for its cancelled branches to unwind, in seconds.
 
-A branch that takes longer is assumed to have a clean-up.
+A slower branch might still call a step in ``finally``, so cancelling the sleeping task then runs its
+clean-up.
 """
 
 
@@ -128,10 +129,10 @@ class Suspension:
         raise self._freeze([sleep, *parked])
 
     def linger(self, work: Work, sleep: Sleep) -> None:
-        """Blocks a wait in a thread while the handler's other threads may still make progress.
+        """Blocks the thread of the unfinished wait ``work``, while other threads may still make progress.
 
-        Returns when the wait is to poll for its event again. If no other thread can continue, ends the
-        attempt with ``sleep`` instead.
+        Returns when it is time to check again whether the wait is over. If none of the handler's other
+        threads can continue, ends the attempt with ``sleep`` instead.
         """
         poll_at = time.monotonic() + min(EVENT_POLL_S, sleep.delay_s)
         self._lingering[work] = sleep
@@ -157,10 +158,9 @@ class Suspension:
         )
 
     def postpone(self, name: str, retry: RetryIn) -> NoReturn:
-        """Freezes and ends the attempt at the call ``name``, so that it is repeated as ``retry`` says.
+        """Ends the attempt at the step or wait ``name``. The task runs again after the delay of ``retry``.
 
-        A `Sleep` is raised instead of ``retry``, so that the handler cannot mistake it for an error of that
-        call.
+        The handler is unwound with a `Sleep`, because it could mistake ``retry`` for an error of that call.
         """
         self.interrupt_if_waiting()
         if self._ending is None:
@@ -173,9 +173,9 @@ class Suspension:
         raise self._freeze([])
 
     def refuse(self, name: str, refusal: SkipRetry) -> NoReturn:
-        """Freezes and ends the attempt at the step ``name``, so that the task is archived with ``refusal``.
+        """Ends the attempt at the step ``name``, and makes its outcome archive the task with ``refusal``.
 
-        A `Sleep` is raised instead of ``refusal``, so that the handler cannot mistake it for the step's
+        A `Sleep` is raised merely to unwind the handler, which could mistake ``refusal`` for the step's own
         error.
         """
         if self._ending is None:
@@ -184,10 +184,10 @@ class Suspension:
         raise self._freeze([])
 
     async def hold_refused(self, work: Work, ending: Sleep) -> None:
-        """Parks the current branch if the attempt is ending because a step's result is unusable.
+        """Parks the current branch if the task is to be archived, as for a result that cannot be stored.
 
-        Otherwise ``gather`` might return the exception ``ending`` to the handler as a value. The running
-        steps of other branches finish, and then the handler is cancelled.
+        If the branch raised ``ending`` at once, ``gather`` might return that exception to the handler as a
+        value. Instead, the running steps of other branches finish, and then the handler is cancelled.
         """
         root, loop = self.root, asyncio.get_running_loop()
         if (
@@ -200,9 +200,9 @@ class Suspension:
                 await self._parking_of(loop).park(work, ending)
 
     def interrupt(self, error: BaseException) -> None:
-        """Freezes the attempt with a copy of ``error``, with which the worker has interrupted the handler.
+        """Freezes the attempt, because the worker has interrupted the handler with ``error``.
 
-        The next attempt continues an interrupted wait.
+        Later steps raise a copy of that error. The next attempt continues an interrupted wait.
         """
         if self._ending is None:
             self._begin_ending(type(error)(*error.args), None)
@@ -214,8 +214,8 @@ class Suspension:
     def refuse_if_stopped(self, name: str) -> None:
         """Freezes an attempt that the worker has interrupted, if another attempt will continue the task.
 
-        This is called before each step or wait, which might belong to a clean-up. The attempt is not frozen
-        at the interruption itself, so that the handler can still set its cursor, or return.
+        This is called before each step or wait, because a step in ``finally`` could undo work that the next
+        attempt needs. Until that call, the handler can still set ``task.cursor``, or return.
         """
         self.interrupt_if_waiting()
         if not self.task_goes_on or self.outcome is not None:
@@ -237,7 +237,7 @@ class Suspension:
     def _note_stop(self) -> None:
         """Tells `clean_up`, once, which steps and waits were running when the worker interrupted the attempt.
 
-        This is called before that set changes: before a call begins, and before an exception ends one.
+        This is called just before any step or wait begins or raises, while the same ones are still running.
         """
         if self._has_noted_stop or not self._stopped_by:
             return
@@ -246,7 +246,10 @@ class Suspension:
         self.clean_up.note_stop([work.name for work in working], around)
 
     def detect_clean_up(self) -> None:
-        """Sets `CleanUp.is_named` if `names_cancellation` holds for the callers of a step or wait."""
+        """Checks whether the callers of a step or wait mention a class such as ``CancelledError``.
+
+        If so, the handler may have a clean-up.
+        """
         if self.clean_up.is_named:
             return
         frames, root = _calling_frames(), self.root
@@ -256,9 +259,10 @@ class Suspension:
             self.clean_up.is_named = True
 
     async def inspect_open_blocks(self) -> None:
-        """Records whether the ``__aexit__`` method of an open ``async with`` block contains a clean-up.
+        """Looks for a clean-up in the ``async with`` blocks around the current wait.
 
-        This yields to the event loop, because only a suspended branch shows its open blocks.
+        A clean-up is assumed if an ``__aexit__`` method mentions a class such as ``CancelledError``. This
+        yields to the event loop, because only a suspended branch shows its open blocks.
         """
         branches = filter(None, [asyncio.current_task()])
 
@@ -269,15 +273,17 @@ class Suspension:
         await asyncio.sleep(0)
 
     def note_stop_before(self, name: str) -> None:
-        """Records that a step or wait in a thread raises the task's cancellation instead of beginning."""
+        """Records that sync code gets the task's cancellation at the start of the step or wait ``name``."""
         outer = enclosing_work(self._working)
         self.clean_up.note_stop_before(name, [member.name for member in outer.lineage()] if outer else [])
 
     def interrupt_if_waiting(self) -> None:
-        """Freezes an attempt that the worker has interrupted at a point where no clean-up may begin.
+        """Freezes an interrupted attempt if its clean-up has to be left to the next attempt.
 
-        If the task was cancelled, that point is a wait or a replay. Any interruption also freezes an attempt
-        that is still replaying on its way to a clean-up.
+        There are two such cases:
+
+        - The task was cancelled while the handler was in a wait, or was still replaying steps.
+        - The attempt was started to clean up, and is interrupted before the clean-up has begun.
         """
         if self.is_frozen or not (stopped_by := self._stopped_by):
             return
@@ -290,7 +296,7 @@ class Suspension:
         self._predict_clean_up(unfinished)
 
     def _predict_clean_up(self, working: Iterable[Work]) -> None:
-        """Records that the frozen handler may have a clean-up, even if it calls none of its steps."""
+        """Guesses whether a frozen handler has a clean-up, from its code and its running steps and waits."""
         # Other branches may unwind after the attempt has ended.
         has_branches = self.root is not None and any(work.branch is not self.root for work in working)
         self.clean_up.is_needed |= has_branches or names_cancellation(_calling_frames())
@@ -305,7 +311,7 @@ class Suspension:
             parking.loop.call_soon_threadsafe(parking.poll_again, context=Context())
 
     def expect_clean_up(self, branch: Branch | None) -> None:
-        """Makes the attempt wait for the clean-up of a branch that is cancelled apart from the handler."""
+        """Makes the attempt wait until a branch that has got the task's cancellation has cleaned up."""
         if branch is not None and self.root is not None and self.root.get_loop() is branch.get_loop():
             self._parking_of(branch.get_loop()).expect_clean_up(branch)
 
@@ -321,11 +327,12 @@ class Suspension:
         return cancelled
 
     async def wind_up(self) -> None:
-        """Waits for the branches of a handler that has ended to finish their clean-up, or to reveal one.
+        """After the handler has ended, gives its cancelled branches time to finish their clean-up.
 
-        This is needed because a cancelled ``gather`` ends with its first branch, and ``asyncio.wait`` cancels
-        no branch. If the worker has interrupted the attempt and another attempt will continue the task,
-        nothing cleans up, and the process may be about to exit.
+        They may still be running, because a cancelled ``gather`` ends with its first branch, and
+        ``asyncio.wait`` cancels no branch. Before a sleep, this waits only briefly, to see whether their
+        ``finally`` blocks call steps. No clean-up is awaited if the worker has interrupted the attempt and
+        another will follow, because the process may be about to exit.
         """
         if isinstance(sys.exception(), GeneratorExit):
             return
@@ -346,7 +353,10 @@ class Suspension:
         self.branch_errors = [] if self.is_frozen else parking.errors
 
     async def park(self, work: Work, sleep: Sleep) -> None:
-        """Suspends the current branch until its wait is to poll again. Raises if the attempt ends."""
+        """Suspends the current branch until it is time to check again whether its wait is over.
+
+        Raises if the attempt ends first.
+        """
         self.check()
         if self.is_over:
             raise asyncio.CancelledError
@@ -400,10 +410,11 @@ class Suspension:
             parking.close()
 
     def shorten(self) -> dict[str, bytes]:
-        """Adds the clean-up note to the attempt's sleep, and shortens the sleep if it is provisional.
+        """Completes the outcome of an attempt that ends in a sleep. Call this after `close`.
 
-        A sleep is provisional if another branch or thread may have had more to do. Returns the hash fields
-        that track the early wakes. Call this after `close`.
+        The outcome gets a note on whether the task has a clean-up. If another branch or thread might have
+        continued, the sleep is shortened to give it another chance. Returns any hash fields to store, which
+        count such shortened sleeps.
         """
         if not isinstance(self.outcome, Sleeping):
             return {}
@@ -466,12 +477,12 @@ def _calling_frames() -> Iterator[FrameType]:
 
 
 def _combined(sleeps: list[Sleep]) -> tuple[Sleep, Wait]:
-    """Combines sleeps into one `Sleep` that ends with the earliest of them.
+    """Combines the sleeps of concurrent waits into one `Sleep`, which ends with the earliest.
 
-    Returns that `Sleep`, and the open `Wait` of the step after which it is named. If all sleeps are timers,
-    that step is the earliest timer, which is stored as done, so that an operator can end it early. Otherwise
-    a wait for a child is preferred, because earlier versions wake a task for only one event, and a signal may
-    depend on the child.
+    Also returns the state of the *main* wait, whose name the `Sleep` gets. If all waits are timers, the
+    earliest is the main wait. Its result is stored in advance, so that an operator can end it by waking the
+    task. Otherwise a wait for a child is preferred: earlier versions wake a task only for the main wait, and
+    a signal might be sent only after the child has ended.
     """
     sleeps = [member for sleep in sleeps for member in (sleep, *sleep.others)]  # a race, and its options
     events = [sleep for sleep in sleeps if sleep.wait.has_event]

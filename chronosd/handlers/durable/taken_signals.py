@@ -10,11 +10,11 @@ from chronosd.broker.tasks.steps import SIGNAL_MARK, Wait
 
 
 class TakenSignals:
-    """The values of signals that earlier attempts have taken, or that this attempt's branches have claimed.
+    """Tracks which wait has received each value of a task's signals, so that no value is used twice.
 
     Args:
         results: the results of steps, keyed by hash field. New results appear in this mapping.
-        waits: the open waits, keyed by hash field.
+        waits: the stored states of unfinished waits, keyed by hash field.
     """
 
     def __init__(self, results: Mapping[str, bytes], waits: Mapping[str, Wait]) -> None:
@@ -22,9 +22,9 @@ class TakenSignals:
         self._owners: dict[tuple[str, int], str] = {}
         """The hash field of the step that has taken each signal value, keyed by signal and position."""
         self._lowest: dict[str, int] = {}
-        """For each signal, a position before which all its values are taken."""
+        """For each signal, the number of the value at which the search for an unread value starts."""
         self.releases = 0
-        """The number of times that a claimed value of a signal has been released again."""
+        """How often a signal's value has become unread again, because its wait was cancelled."""
         for field, raw in list(results.items()):
             if signal_result := SignalResult.of(raw):
                 self._owners[signal_result.signal, signal_result.position] = field

@@ -43,7 +43,7 @@ class Unawaited:
         self.sleeps.pop(name, None)
 
     async def own_sleep(self) -> Sleep | None:
-        """Returns a sleep that the current branch has called, but neither awaited nor passed on, if any."""
+        """Returns a ``task.sleep`` that this branch has neither awaited nor handed to another branch."""
         branch = asyncio.current_task()
         if self._first_sleep(branch) is None:
             return None

@@ -71,24 +71,25 @@ class Waiting(NamedTuple):
     unbegun: Wait | None = None
     """The initial state of a wait that can take a signal's value; None for other waits.
 
-    It replaces the stored result if the handler cancels the wait, which gives the signal's value back.
+    If the handler cancels the wait, this state overwrites its result, so that another wait can take the
+    value.
     """
     stop: Stop | None = None
     """Cancels the wait's child tasks; None if the wait cannot have any."""
 
 
 class Waits:
-    """Runs and replays the waits of one attempt, and ends the attempt at a wait that cannot finish."""
+    """Runs and replays the waits of one attempt, and puts the task to sleep if a wait is not over yet."""
 
     def __init__(self, ledger: Ledger) -> None:
         self._ledger = ledger
         ledger.suspension.store = ledger.store
         self._abandoned = AbandonedChildren()
         self.last_checks: dict[str, Callable[[], Calls[None]]] = {}
-        """The checks for unread signal values, to run after the handler has returned, keyed by signal."""
+        """For each signal, a function that warns of unread values after the handler has returned."""
 
     def run_last_checks(self) -> None:
-        """Runs the `last_checks` after a sync handler has returned.
+        """After a sync handler has returned, warns if a signal that it has waited for has unread values.
 
         An error of Redis does not fail the task.
         """
@@ -97,7 +98,7 @@ class Waits:
                 drive(check())
 
     async def run_last_checks_async(self) -> None:
-        """Runs the `last_checks` after an async handler has returned.
+        """After an async handler has returned, warns if a signal that it has waited for has unread values.
 
         An error of Redis does not fail the task.
         """
@@ -108,7 +109,8 @@ class Waits:
     def sleep(self, name: str, delay: str | float | timedelta, caller: FrameType) -> Awaitable[None]:
         """Implements `chronosd.Task.sleep`: ends the attempt, unless the timer ``name`` has expired.
 
-        The task also sleeps if ``caller``, the frame that has called `Task.sleep`, does not await the result.
+        ``caller`` is the frame that has called `Task.sleep`. If it omits the ``await``, the task still
+        sleeps.
         """
         ledger = self._ledger
         try:
@@ -166,9 +168,9 @@ class Waits:
         return Sleep(name, timer.until - now, timer) if now < timer.until else None
 
     def wait(self, name: str, step_type: StepType, waiting: Waiting) -> Any:
-        """Runs or replays a wait for a child, a signal or a race, and returns the value for the handler.
+        """Runs or replays a ``task.run``, ``task.wait_for`` or ``task.first``, and returns its result.
 
-        In an async handler, returns an awaitable.
+        ``waiting`` has the functions that implement the wait. In an async handler, returns an awaitable.
         """
         ledger = self._ledger
         call = ledger.begin(name, step_type)
@@ -185,10 +187,10 @@ class Waits:
         return read()
 
     def admit(self, call: Call, work: Work) -> None:
-        """Prepares a sync step or wait, and returns once it may begin.
+        """Returns once a sync step or wait may begin, or raises the task's cancellation.
 
-        Unless the call is only replayed, this raises the task's cancellation, if any, stops the children of
-        cancelled waits, and stores the clean-up notes.
+        The children of cancelled waits are stopped first, and Redis is told about any clean-up. A call that
+        is only replayed skips all this.
         """
         ledger = self._ledger
         if not ledger.reach(call, work):
@@ -200,7 +202,10 @@ class Waits:
         drive(self._begin_work(work))
 
     async def admit_async(self, call: Call, work: Work) -> None:
-        """Prepares an awaited step or wait as `admit` does, and returns once it may begin."""
+        """Returns once an awaited step or wait may begin, or raises the task's cancellation.
+
+        The children of cancelled waits are stopped first.
+        """
         ledger = self._ledger
         if not ledger.reach(call, work):
             return
@@ -214,7 +219,10 @@ class Waits:
         await drive_async(self._begin_work(work))
 
     def _begin_work(self, work: Work) -> Calls[None]:
-        """Stores the clean-up notes before a call has any effect, so that they survive a crash."""
+        """Records in Redis whether the task has a clean-up or has begun it, in case the worker crashes.
+
+        This precedes any effect of a step or wait.
+        """
         ledger, clean_up = self._ledger, self._ledger.clean_up
         notes = clean_up.begin_step()
         if ledger.stopped_by == "timeout" and not ledger.suspension.task_goes_on:
@@ -238,10 +246,10 @@ class Waits:
         yield from self._storing(Field.STEPS, b"1")
 
     def _end_replay(self) -> Calls[None]:
-        """Empties the last sleep's clean-up note in Redis, because the replay is over and new work follows.
+        """Records in Redis that the handler has got past its last sleep, and begins new work.
 
-        If the task was cancelled before this write, the cancellation is raised instead, and the work does not
-        begin.
+        This erases the note from which a cancelled task would clean up at that sleep. If the task was
+        cancelled before this write, the cancellation is raised instead.
         """
         if self._ledger.clean_up.is_replaying:
             yield from self._storing(ASLEEP_NOTE, self._ledger.clean_up.work_note()[ASLEEP_NOTE])
@@ -307,7 +315,7 @@ class Waits:
             raise
 
     async def _end_in_turn(self, poll: _Poll, work: Work, turn: Turn) -> None:
-        """Polls and parks an awaited wait until it has ended, and then waits for the turn of its outcome.
+        """Polls an awaited wait until it is over and its turn has come. Between polls, parks the branch.
 
         Raises `SubtaskFailed` if the wait's child has failed.
         """
@@ -326,7 +334,7 @@ class Waits:
             await ledger.suspension.park(work, sleep)
 
     def _keep_open(self, sleep: Sleep) -> None:
-        """Records the state of the waits in a `Sleep`, so that their next poll continues from that state."""
+        """Copies the state of each unfinished wait from ``sleep`` to the ledger, for the wait's next poll."""
         self._ledger.suspension.check()
         self._ledger.waits |= {Field.STEP + member.name: member.wait for member in (sleep, *sleep.others)}
 
@@ -346,7 +354,7 @@ class Waits:
     def _ending_attempt(self, name: str) -> Iterator[None]:
         """Returns a context that freezes the attempt if Redis fails, or the worker interrupts the handler.
 
-        The interrupted wait continues in the next attempt, so no step of a clean-up may run.
+        The next attempt will continue the wait, so the steps in ``finally`` blocks must not run yet.
         """
         try:
             yield
