@@ -16,8 +16,9 @@ _KEY = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_G
 def assigns_global(receiver: object) -> bool:
     """Whether the function ``receiver`` assigns a global variable, or an attribute or item of one.
 
-    The application's functions that it refers to count too. Their lazy initializations do not count, because
-    they are repeated wherever the value is needed.
+    Tasks may depend on such an assignment. The application's functions that ``receiver`` refers to are
+    searched too. In those, a lazy initialization is ignored, because it also runs wherever the value is
+    needed.
     """
     first = _function_of(receiver)
     if first is None:
@@ -60,7 +61,7 @@ def _assigns(code: list[dis.Instruction], *, counts_lazy: bool) -> bool:
 
 
 def _named_functions(function: FunctionType, code: list[dis.Instruction]) -> Iterator[FunctionType]:
-    """Yields the functions to which a function's bytecode refers, as in ``load`` or ``module.load``."""
+    """Yields the global functions that a function's bytecode mentions, as ``name`` or ``module.name``."""
     value: object = None
     for step in code:
         if step.opname == "LOAD_GLOBAL":

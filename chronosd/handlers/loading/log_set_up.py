@@ -29,7 +29,10 @@ class HandlerTests:
 
     @contextmanager
     def recording(self) -> Iterator[None]:
-        """Returns a context that records calls of ``Logger.hasHandlers``, with unchanged results."""
+        """Returns a context that records where ``Logger.hasHandlers`` finds only the daemon's log handler.
+
+        The method's result is not changed.
+        """
         original = logging.Logger.hasHandlers
 
         def has_handlers(logger: logging.Logger) -> bool:
@@ -47,9 +50,10 @@ class HandlerTests:
             logging.Logger.hasHandlers = original  # type: ignore[method-assign]
 
     def warnings(self) -> tuple[str, ...]:
-        """Returns a warning for each line of the application whose ``hasHandlers()`` test may skip a set-up.
+        """Returns a warning for each line at which the application may have skipped its logging set-up.
 
-        Call this after the task handlers are loaded.
+        In a worker, ``hasHandlers()`` is true because of the daemon's own logging handler. Call this after
+        the task handlers are loaded.
         """
         from chronosd.tracebacks import is_application_file  # producers do not need it
 
@@ -76,7 +80,7 @@ def _has_replaced_our_log(logger: logging.Logger) -> bool:
 
 
 def _only_removes(file: str, line: int) -> bool:
-    """Whether the line is ``if logger.hasHandlers():``, and only a removal of handlers depends on it."""
+    """Whether the line is ``if logger.hasHandlers():``, and its body only removes logging handlers."""
     with suppress(SyntaxError, ValueError):  # the file has changed since its import
         for node in ast.walk(ast.parse("".join(linecache.getlines(file)))):
             if isinstance(node, ast.If) and isinstance(node.test, ast.Call) and node.test.lineno == line:
@@ -91,9 +95,10 @@ def _is_removal(statement: ast.stmt) -> bool:
 
 
 def _remedy(logger: logging.Logger) -> str:
-    """Returns the advice on how to keep a logger's set-up from being skipped in a worker.
+    """Returns advice for an application that sets up ``logger`` only if ``hasHandlers()`` is false.
 
-    Adding a handler is not enough, because the daemon's log would still get the records, without the mask.
+    The set-up may mask secrets. Just adding its logging handler is not enough, because the daemon's log would
+    still get the unmasked records.
     """
     if logger is logging.getLogger():
         return "remove the test, and call logging.basicConfig(handlers=[...], force=True)"
@@ -112,7 +117,10 @@ class _StandIn(log.StdlibHandler):
 
 
 def imitate_worker() -> None:
-    """Gives the root logger a handler, so that the imports of ``chronosd check`` find it as in a worker."""
+    """Adds a handler to the root logger during ``chronosd check``, because a worker has one too.
+
+    The application's ``hasHandlers()`` tests then give the same result in both.
+    """
     handler = _StandIn(2)
     handler.setLevel(logging.WARNING)
     logging.getLogger().addHandler(handler)

@@ -15,7 +15,10 @@ from chronosd.handlers.loading.load import Registry
 
 
 def lapsed_settings(config: Config, registry: Registry) -> Iterator[tuple[str, str]]:
-    """Yields the key path and a warning for each setting that reaches only one kind of a renamed function."""
+    """Yields the key path and a warning for each setting that misses some tasks of a renamed function.
+
+    Such a function serves both its old and its new kind.
+    """
     for old, handler in registry.handlers.items():
         declaration = handler.declaration
         if declaration is None or (new := declaration.kind.name) == old:
@@ -48,10 +51,10 @@ def _overridden(config: Config, kind: str) -> set[str]:
 def _daemon_tasks(
     config: Config, registry: Registry, old: str, declaration: Declaration
 ) -> Iterator[tuple[str, str]]:
-    """Yields the key path and a warning for each schedule or ``on_dead_letter`` that uses an old kind.
+    """Yields the key path and a warning for each schedule or ``on_dead_letter`` that still uses ``old``.
 
-    These entries find a function's declared options, and the schedules in code, by name, so the old name
-    misses them.
+    ``old`` is the previous kind of a renamed function. Its declared options and its schedules in code are
+    found only under the new kind.
     """
     new = declaration.kind.name
     in_code = [schedule.name for schedule in registry.schedules if schedule.config.kind == new]

@@ -35,8 +35,8 @@ def supervisor_report(
 ) -> dict[str, dict[str, Any]]:
     """Returns the facts about the application's code that the supervisor needs, keyed by kind.
 
-    These are the schedules in code, the keys and hashes of schedules, renamed kinds, and settings that differ
-    from the top level of chronos.yaml.
+    These are the schedules in code, the ``key`` and the argument checksums of each schedule's tasks, renamed
+    kinds, and settings that differ from the top level of chronos.yaml.
     """
     report: dict[str, dict[str, Any]] = defaultdict(dict)
     for schedule in (*schedules, *schedules_of(config)):
@@ -89,9 +89,10 @@ def _key(schedule: Schedule, handler: Handler) -> str | None:
 
 
 def _hashes(schedule: Schedule, handler: Handler) -> dict[str, Any]:
-    """Returns the ``digest`` and ``fingerprint`` that a function call with a schedule's arguments has.
+    """Returns the checksums that let a schedule's tasks share a unique lock with equal function calls.
 
-    Each is included only if it differs from the value that the schedule's own payload gives.
+    A call's payload includes the default arguments, unlike a schedule's. A checksum is omitted if it is the
+    same for both.
     """
     declaration, hashed, found = handler.declaration, schedule.payload, {}
     if declaration is None:
