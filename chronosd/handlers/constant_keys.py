@@ -22,7 +22,9 @@ _EFFECTS = {
 def constant_key_warnings(
     options: Mapping[str, Any], names: Collection[str], *, access: str = ""
 ) -> list[str]:
-    """Returns a warning for each key option that is a constant, but seems to refer to an argument.
+    """Returns warnings about a constant ``key`` or ``debounce_key`` that looks like an argument.
+
+    An example is ``key="user:{user_id}"``.
 
     Args:
         names: the names of the task's arguments.
@@ -41,7 +43,10 @@ def constant_key_warnings(
 
 
 def log_warnings(source: str, lines: Iterable[str]) -> None:
-    """Logs each warning only once for its ``source``, because ``using`` may be called for every task."""
+    """Logs warnings about the handler or kind that ``source`` names, but each only once.
+
+    ``using`` may be called for every task, and would repeat its warnings.
+    """
     for line in lines:
         _log_once(source, line)
 

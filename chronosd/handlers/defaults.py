@@ -19,9 +19,10 @@ from typing import Any
 
 
 def workflow_marks(kind: str, payload: bytes, marks: str) -> frozenset[str]:
-    """Converts a task's marks of defaulted arguments to the ``name=checksum`` form for workflows.
+    """Returns a ``name=checksum`` item for each defaulted argument of one task in a workflow.
 
-    ``marks`` has the names of the arguments that the caller did not pass, separated by spaces.
+    ``marks`` has the names of those arguments, separated by spaces. The checksum covers the kind and the
+    value, because all tasks of the workflow share one list.
     """
     arguments = json.loads(payload) if marks else {}
     names = arguments.keys() & marks.split()
@@ -29,14 +30,14 @@ def workflow_marks(kind: str, payload: bytes, marks: str) -> frozenset[str]:
 
 
 def joined(marks: Iterable[frozenset[str]]) -> str:
-    """Joins the marks of all tasks of a workflow into the value of the hash field ``defaults``."""
+    """Builds a workflow's hash field ``defaults``, which lists the defaulted arguments of its tasks."""
     return " ".join(sorted(frozenset().union(*marks)))
 
 
 def without_marked(kind: str, payload: bytes, marks: str, names: Collection[str]) -> bytes | None:
-    """Drops the arguments in ``names`` from a payload, if ``marks`` shows that they came from defaults.
+    """Drops the arguments in ``names`` from a payload, unless the caller passed them explicitly.
 
-    Returns the shorter payload, or None if nothing was dropped.
+    ``marks`` lists the task's defaulted arguments. Returns None if nothing was dropped.
     """
     try:
         arguments = dict(json.loads(payload))

@@ -59,9 +59,9 @@ def serve(
     The hook also adds the modules that the copy does not have yet.
 
     Args:
-        began_at: when the release was deployed, in Unix seconds.
-        pythonpath, packages: the folders and top-level names that belong to the application, even if pip has
-            installed there.
+        began_at: when the release was deployed, in Unix seconds. Newer files are copied only during loading.
+        pythonpath, packages: the application's folders and top-level names. Their modules are copied even if
+            they lie among installed libraries.
         is_loading: false for a process that will not call `finish_loading`.
     """
     global _finder
@@ -78,7 +78,8 @@ def finish_loading() -> None:
     """Records in the source copy that the application has loaded successfully.
 
     Everything that this worker has imported then belongs to the release, even files that were written after
-    the release began. The submodules that it has not found are recorded as missing.
+    the release began. Optional modules that the application has looked for in vain, such as ``shop.admin``,
+    are recorded as missing.
     """
     if _finder is not None:
         _finder.finish_loading()
@@ -128,7 +129,7 @@ class _Finder:
     is_loading: bool = True
     _has_warned: bool = False
     _parents: set[str] = field(default_factory=lambda: {""})
-    """The names of the packages whose submodules may belong to the application."""
+    """The names of the packages within which this finder handles imports; ``""`` is the top level."""
     _searching: set[str] = field(default_factory=set)
     _imported: set[tuple[str, str]] = field(default_factory=set)
     """The name and path of each module that this process has imported through the source copy.
@@ -137,9 +138,10 @@ class _Finder:
     """
     _missing: set[str] = field(default_factory=set)
     _newer: list[tuple[str, _Module]] = field(default_factory=list)
-    """The imported modules whose files were written after the release began, with their names.
+    """The name and source of each imported module whose file is newer than the release.
 
-    They are copied only if the application loads successfully.
+    These files may belong to the next deployment, so they enter the source copy only if the application loads
+    successfully.
     """
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
@@ -163,9 +165,10 @@ class _Finder:
         return spec
 
     def _find_copied(self, name: str, search_path: Iterable[Any], found: str | None) -> str | None:
-        """Returns the path of the copied file that this import would find if the disk were unchanged.
+        """Returns the path of the file that this import should load from the source copy, or None.
 
-        Returns None if there is no such file. ``found`` is the file that Python has actually found, if any.
+        That is the file which Python would find if the disk were unchanged since the release began. ``found``
+        is the file that Python has actually found, if any.
         """
         if not (entry := _read(self.folder, name)):
             return None
@@ -232,7 +235,7 @@ class _Finder:
     def get_code(self, loader: SourceFileLoader) -> CodeType:
         """Returns a module's code, from the source copy if it has the file, and otherwise from disk.
 
-        A file that belongs to the release is added to the copy. The cached bytecode is used if the file on
+        A file that is older than the release is added to the copy. The cached bytecode is used if the file on
         disk is unchanged.
         """
         name, path = loader.name, loader.path
@@ -281,7 +284,7 @@ class _Finder:
 
 
 class _Loader(SourceFileLoader):
-    """The loader of an import that `_Finder` has found, which is therefore served from the source copy.
+    """A loader whose class marks a module as one to read from the source copy.
 
     A file that the application loads by its path has a plain loader, and is read from disk.
     """

@@ -19,10 +19,10 @@ _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 class Parameters:
-    """The parameters of a ``@handler`` function for which its tasks store arguments.
+    """The parameters of a ``@handler`` function, which receive the arguments of its tasks.
 
     Args:
-        supplied: the names of the parameters that a decorator passes to the function itself.
+        supplied: the names of the parameters that an inner decorator fills in, and that tasks leave out.
 
     Raises:
         SignatureMismatch: a parameter has no name under which its argument could be stored.
@@ -115,10 +115,11 @@ class Parameters:
 
 
 def _signatures(func: Callable[..., Any]) -> tuple[list[inspect.Signature], inspect.Signature]:
-    """Returns the signatures of a function's variadic wrappers, and the signature that tasks must fit.
+    """Looks through a function's decorators for the signature that a task's arguments must fit.
 
-    The latter belongs to the outermost layer that names all its parameters. `inspect.signature` would skip a
-    wrapper with its own parameters, which may differ from the function's.
+    Returns the signatures of the outer wrappers that take ``*args`` or ``**kwargs``, and the signature of the
+    first layer below them. `inspect.signature` would also skip a wrapper with its own parameters, which may
+    differ from the function's.
     """
     wrappers = []
 

@@ -26,7 +26,7 @@ class Backoff(TypedDict, total=False):
 class PolicyOptions(TypedDict, total=False):
     """The timeout and retry options of a handler, which workers apply.
 
-    They are not stored with a task, and an entry under ``handlers`` in chronos.yaml overrides them.
+    They are not stored with a task. A kind's settings under ``handlers`` in chronos.yaml override them.
     """
 
     timeout: str | float | timedelta | None
@@ -95,7 +95,7 @@ class AttemptPolicy:
 
     @property
     def settings(self) -> dict[str, Any]:
-        """The options that are set, keyed by the names of their attributes in release 1.2.0."""
+        """The options that are set, keyed by attribute name. Kept for compatibility with chronosd 1.2.0."""
         names = ("timeout", "retry_base", "retry_cap", "retry_on", "retry_jitter")
         return {name: value for name in names if (value := getattr(self, name)) is not None}
 

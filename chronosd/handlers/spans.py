@@ -19,10 +19,10 @@ from chronosd.handlers.outcome import Postponed, Sleeping, from_exception
 from chronosd.task import Task, running_task
 
 REFUSED_S = 0.01
-"""How long the sampler is not asked again after it has rejected a task's span, in seconds.
+"""How long a kind starts no new traces after OpenTelemetry has not sampled one of its tasks, in seconds.
 
-Meanwhile, tasks of that kind without a trace get no span. Asking the sampler for each task would add a third
-to the cost of a small task.
+Tasks that already belong to a trace are unaffected. Asking OpenTelemetry's sampler for each task would add a
+third to the cost of a small task.
 """
 
 _EARLY_S = 0.002
@@ -71,7 +71,7 @@ def _failure(error: BaseException) -> BaseException | None:
 def _is_asleep() -> bool:
     """Whether the running attempt has ended at a wait.
 
-    That cancels a handler that is awaiting other branches, and such a cancellation is not a failure.
+    chronosd may then cancel the handler to unwind it, and a span must not record that as a failure.
     """
     ledger = getattr(getattr(running_task.get(None), "stored", None), "ledger", None)
     return ledger is not None and ledger.suspension.outcome is not None

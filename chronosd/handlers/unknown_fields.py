@@ -44,7 +44,8 @@ _log = log.get_logger("chronosd.worker")
 def with_field_warnings(handler: Handler) -> Handler:
     """Returns a handler whose validator also warns of unknown fields in a task's arguments.
 
-    The handler is returned unchanged if the types of its arguments drop no field by default.
+    By default, pydantic silently drops such fields. The handler is returned unchanged if none of its argument
+    types relies on that default.
     """
     form = handler.args_form
     if form is None or not any(found.ignores_by_default for found in form.classes.values()):
@@ -59,9 +60,10 @@ class _FieldCheck:
         self._kind, self._validate, self._form = handler.kind, handler.validate, form
         self._warned: set[str] = set()
         self._patterns: list[bytes] = []
-        """The regular expressions that match the keys of the first payloads that were checked.
+        """One regular expression for each of the first payloads that were searched for unknown fields.
 
-        A pattern is empty if its payload had too many keys.
+        A later payload that matches has the same keys, and needs no search. A pattern is empty if its payload
+        had too many keys.
         """
         self._is_checked: Callable[[bytes], object] = lambda _: False
         self._next_long_at = 0.0
