@@ -89,18 +89,18 @@ class Waits:
         """For each signal, a function that warns of unread values after the handler has returned."""
 
     def run_last_checks(self) -> None:
-        """After a sync handler has returned, warns if a signal that it has waited for has unread values.
+        """After a sync handler has returned, warns of signal values that it has left unread.
 
-        An error of Redis does not fail the task.
+        This covers ``wait_for(signal=...)`` and ``task.first``. An error of Redis does not fail the task.
         """
         with suppress(BrokerError):
             for check in list(self.last_checks.values()):
                 drive(check())
 
     async def run_last_checks_async(self) -> None:
-        """After an async handler has returned, warns if a signal that it has waited for has unread values.
+        """After an async handler has returned, warns of signal values that it has left unread.
 
-        An error of Redis does not fail the task.
+        This covers ``wait_for(signal=...)`` and ``task.first``. An error of Redis does not fail the task.
         """
         with suppress(BrokerError):
             for check in list(self.last_checks.values()):
