@@ -7,8 +7,9 @@ clients.
 
 After each announcement, the daemon writes its state. The reply to the announcement says whether any daemon
 has a console. While a console exists, and for an hour afterwards, the state includes the running tasks, and
-the daemon also reports its ended attempts, its start and its reloads to the console's history. In a minute
-without attempts, or with too many kinds, it reports only at the end of the minute.
+the daemon also reports its ended attempts, its start and its reloads to the console's history, which holds
+the counts for its charts. In a minute without attempts, or with too many kinds, it reports only at the end of
+the minute.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from chronosd.supervisor.processes.worker import SupervisedWorker
 from chronosd.wording import printable
 
 _MAX_QUEUES = 50
-"""The maximum number of queues that the console's history counts by name, over all reloads."""
+"""The maximum number of queues that the console's charts show separately. A reload does not reset it."""
 _MAX_UNSENT = 60
 _RATE_S = 60.0
 
@@ -72,11 +73,15 @@ class Announcer:
         declared: Declared,
         chosen: Collection[str] | None = None,
     ) -> None:
-        """Sets the ``on_dead_letter`` and the renamed kinds that later passes publish for clients.
+        """Sets what later passes publish for clients: ``on_dead_letter`` (``letters``) and the renamed kinds.
 
-        If there are neither, the previous publication is withdrawn once. For an in-process worker, ``chosen``
-        is the configuration keys that its user has set. Such a worker withdraws only an ``on_dead_letter``
-        that is among them, because a daemon may have published the rest.
+        The old names of kinds come from ``declared``. If there is nothing to publish, one pass deletes the
+        earlier values.
+
+        Args:
+            chosen: for an in-process worker, the settings that its user has set. Such a worker leaves a
+                daemon's values alone: it writes ``on_dead_letter`` only if that was set, and renamed kinds
+                only if it has any.
         """
         kinds = renamed.renamed_kinds(declared)
         self._publication = []
@@ -87,9 +92,10 @@ class Announcer:
         self._is_repeated = letters is not None or bool(kinds)
 
     def drain(self) -> None:
-        """Stops announcing this daemon during its drain, unless a console shows the daemon.
+        """Stops announcing the daemon as running, because it has begun to drain.
 
-        Later passes still write the daemon's state.
+        Later passes still write the daemon's detailed state. While a console needs the daemon's counts, the
+        announcements continue too.
         """
         self._is_draining = True
 
@@ -124,7 +130,7 @@ class Announcer:
 
 
 class ConsoleData:
-    """Builds the commands that write the daemon's state, and add its new counts to the console's history.
+    """Builds the commands that write the daemon's state, and add its new counts to the console's charts.
 
     Instants are Unix seconds by the server's clock.
 
@@ -154,27 +160,30 @@ class ConsoleData:
         self.describe: Callable[[float], Daemon] = lambda at: Daemon(at=at)
         """A callback that returns the daemon's state, given the server's time in Unix seconds."""
         self.is_wanted = False
-        """Whether a console had existed within the hour before this daemon's last announcement."""
+        """Whether a console needs this daemon's counts: some daemon has had a console in the past hour."""
         self._ahead_s = time.time() - time.monotonic()
         """The server's clock minus the monotonic clock."""
         self._names: set[str] = set()
         self._restarts = 0
         self._written: Counts | None = Counts()
-        """The counters at the last report to the history; None if they have to be read again."""
+        """The daemon's counters when it last reported to the console's charts; None after `stop`."""
         self._began_at: float | None = None
-        """When the daemon began to count for the history; None once a report has included that time."""
+        """When the daemon began to count for the console's charts; None once the first report is built."""
         self._since = 0.0
-        """The start of the period whose counts have not been reported to the history yet."""
+        """The start of the period whose counts have not been added to the console's charts yet."""
         self._reported_until = 0.0
         self._kinds: set[str] = set()
         """The task kinds that have had attempts in the current minute."""
         self._unsent: list[list[Command[None]]] = []
-        """The reports to the history that Redis has not confirmed yet. Resending them is idempotent."""
+        """The commands that add counts to the console's charts, until Redis confirms them.
+
+        They are idempotent.
+        """
         self._ended: deque[tuple[float, int]] = deque()
         """The time and the total number of ended attempts, for each announcement of the last minute."""
 
     def count_restart(self) -> None:
-        """Counts a rolling restart as a reload in the history, because it also deploys new code."""
+        """Counts a rolling restart as a reload in the console's charts, because it also deploys new code."""
         self._restarts += 1
 
     def now(self) -> float:
@@ -182,9 +191,10 @@ class ConsoleData:
         return time.monotonic() + self._ahead_s
 
     def note(self, has_started: bool, is_quiet: bool, last_order: str) -> bool:
-        """Records whether the daemon has started or is quiet, and the last remote order that it obeyed.
+        """Records whether the daemon has started or is quiet, and the last operator's order it obeyed.
 
-        Returns whether any of these facts has changed. Operators' commands wait for them.
+        Returns whether anything has changed. A change should be published at once, because an operator's
+        command may be waiting to see it.
         """
         if (has_started, is_quiet, last_order) == (self._has_started, self._is_quiet, self._last_order):
             return False
@@ -194,12 +204,15 @@ class ConsoleData:
         return True
 
     def stop(self) -> None:
-        """Stops reporting to the history, and drops unsent reports, because no daemon has a console."""
+        """Stops adding counts to the console's charts, and drops unsent counts.
+
+        Call it if no console exists.
+        """
         self.is_wanted, self._written = False, None
         self._unsent.clear()
 
     def commands(self, at: float) -> list[Command[None]]:
-        """Returns the commands that write the daemon's state and its reports to the console's history.
+        """Returns the commands that write the daemon's state, and add new counts to the console's charts.
 
         ``at`` is the server's time. Pass the replies to `confirm`.
         """
@@ -239,18 +252,18 @@ class ConsoleData:
         return self._write(replace(self._state(at, values), state="stopped", kinds=()))
 
     def confirm(self, replies: Sequence[Any]) -> None:
-        """Checks the replies to `commands` or `last_commands`, and marks the reports as written.
+        """Checks the replies to `commands` or `last_commands`, and marks their counts as written.
 
-        Raises the first BrokerError among the replies. The reports are then sent again with the next
-        commands.
+        Raises the first BrokerError among the replies. The counts are then sent again with the next commands.
         """
         checked(replies)
         self._unsent.clear()
 
     def _report(self, at: float, counts: Counts) -> None:
-        """Adds a report of the counts since the last report to the list of unsent reports.
+        """Prepares the commands that add the counts since the last report to the console's charts.
 
-        The counts belong to the minute in which they began or, after an outage, to the previous minute.
+        All these counts go to the minute of the last report. After an outage, they go to the minute before
+        ``at`` instead.
         """
         minute = int(min(max(self._since, at - MINUTE_S), at)) // MINUTE_S
         # The reported time increases even if the clock was set back.
@@ -300,7 +313,7 @@ class ConsoleData:
         return round((ended - first) / (at - first_at) * 60, 1) if at > first_at else 0.0
 
     def _counts(self, values: Values) -> Counts:
-        """Returns the totals since the daemon's start, in the form that the console's history uses."""
+        """Returns the totals since the daemon's start, in the form that the console's charts use."""
         reloads = values.counters.get((RELOADS, ("success",)), 0) + self._restarts
         counts = Counts(kinds=values.by_kind(), reloads=reloads)
         for (name, labels), count in values.counters.items():

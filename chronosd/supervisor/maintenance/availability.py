@@ -24,9 +24,9 @@ from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
 _ASLEEP_PER_PASS = 4
-"""The maximum number of sleeping, available queues that one pass probes.
+"""The maximum number of sleeping queues that one pass tests for an outage, besides those known to be down.
 
-Sleeping queues hold no leases, so they can take turns.
+A sleeping queue has no leases that could expire, so it need not be tested in every pass.
 """
 _BRIEF_SHARE = 0.1
 """The longest outage of a queue that starts no grace period, as a fraction of ``recover_min_idle``.
@@ -34,9 +34,10 @@ _BRIEF_SHARE = 0.1
 Such a brief outage lets no lease expire, and frequent brief outages must not prevent all recovery.
 """
 _FIRST_SHARE = 0.5
-"""The grace period after a queue's first probe, as a fraction of ``recover_min_idle``.
+"""How long the recoverer waits after the daemon first reaches a queue, as a fraction of ``recover_min_idle``.
 
-An outage may have ended just before that probe. Every daemon renews its leases within this time.
+An outage may have just ended, and left the leases of live workers expired. Every daemon renews its leases
+within this time.
 """
 
 
@@ -46,7 +47,7 @@ class _Queue:
     error: BrokerError | None = None
     answered_at: float = -math.inf
     grace_until: float | None = None
-    """The monotonic time at which the queue's grace period ends; None until a probe has succeeded."""
+    """The monotonic time until which the recoverer skips the queue; None until its node first answers."""
 
 
 class Availability:
@@ -73,7 +74,7 @@ class Availability:
         self._queues: dict[str, _Queue] = {}
 
     def watch(self, queues: Sequence[QueueKeys], lease_s: float) -> None:
-        """Sets the queues that later passes probe. ``lease_s`` is ``recover_min_idle``."""
+        """Sets the queues whose availability is tested. ``lease_s`` is how long a task's lease lasts."""
         self._queues = {keys.name: self._queues.get(keys.name) or _Queue(keys) for keys in queues}
         self._lease_s = lease_s
         self.interval_s = min(1.0, lease_s / 4)

@@ -51,9 +51,9 @@ FAILED = {
 
 Labels = tuple[str, ...]
 Unconfirmed = dict[tuple[str, str], tuple[str, CountedOutcome]]
-"""The kind and outcome of each task that a dead worker had ended without a reply from Redis.
+"""The tasks whose outcomes a worker had decided, but Redis had not confirmed when the worker died.
 
-The keys are (queue, entry).
+It maps (queue, entry) to the task's kind and outcome.
 """
 
 
@@ -79,7 +79,10 @@ class Values:
         return Values(dict(self.counters), histograms)
 
     def by_kind(self) -> dict[str, KindCounts]:
-        """Returns the attempts and run times of each kind. The empty key stands for the label ``other``."""
+        """Returns the attempts and run times, keyed by kind.
+
+        Kinds that are not counted by name (the metrics' label ``other``) share the empty key.
+        """
         parts: defaultdict[str, list[KindCounts]] = defaultdict(list)
         for (name, labels), count in self.counters.items():
             if name == PROCESSED and count and labels[2] in ENDED:
@@ -104,7 +107,7 @@ class Totals:
         self.add = self._values.add
         self._sum = Values()
         self._summed: tuple[Values, list[tuple[str, int, bytes]]] | None = None
-        """The totals and the boards' contents from which ``_sum`` was computed."""
+        """The inputs of the cached ``_sum``: copies of the supervisor's values and each board's counts."""
 
     def observe(self, name: str, *labels: str, seconds: float) -> None:
         """Adds one observation to a histogram."""
@@ -165,10 +168,10 @@ class Totals:
             self.add(RECOVERED, queue, path, n=count)
 
     def resolve(self, unconfirmed: Unconfirmed, settled: Settled) -> None:
-        """Counts the outcomes that Redis had stored, but had not confirmed to a worker before it died.
+        """Counts the tasks whose outcomes reached Redis, although their worker died before it got the reply.
 
-        Redis had stored a task's outcome if its entry was no longer pending for the dead worker. Every task
-        on which ``settled`` decides is removed from ``unconfirmed``.
+        An outcome has reached Redis if the settlement (``settled``) no longer found the task's entry pending.
+        Each task is removed from ``unconfirmed``, unless an error in its queue leaves that question open.
         """
         for key in list(unconfirmed):
             was_pending = settled.moved.get(key)
@@ -190,9 +193,9 @@ def unconfirmed_on(board: Board) -> Unconfirmed:
 
 
 def senders_on(board: Board) -> frozenset[tuple[str, str]]:
-    """Returns the queue and entry of each task on the board that has the outcome `Sent`.
+    """Returns the queue and entry of each task on the board that has only sent a Celery message.
 
-    `Sent` is the only successful outcome that has no counter.
+    Their outcome, `Sent`, is the only successful outcome that has no counter.
     """
     succeeded = (row for row in board.read() if row.state is RowState.SUCCEEDED)
     return frozenset((row.queue, row.entry) for row in succeeded if not row.counter)

@@ -22,9 +22,9 @@ from chronosd.supervisor.maintenance.counters import Totals
 _PAGE: Final = 500
 """The maximum number of dead letters that one pass reads from a queue."""
 _PARENT_S: Final = 10.0
-"""How long a new dead letter stays uncounted, so that its parent has time to handle the failure.
+"""How long the metrics wait before they count a new dead letter, so that its parent can handle the failure.
 
-A failure that the parent handles later is counted as a failure.
+If the parent takes longer, the dead letter counts as a plain failure.
 """
 _NONE: Final = "none"
 
@@ -43,7 +43,7 @@ class DecisionCounts:
         self._behind: set[str] = set()
 
     def count(self, queue: QueueKeys, *, may_have_new: bool) -> Operation[None]:
-        """Counts the next page of a queue's new dead letters, if it may have any. Raises BrokerError."""
+        """Adds a page of a queue's uncounted dead letters to the metrics, by decision. Raises BrokerError."""
         name = queue.name
         if name not in self._read_until:
             self._read_until[name] = self._began_at

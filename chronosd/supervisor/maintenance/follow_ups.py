@@ -32,11 +32,11 @@ from chronosd.supervisor.maintenance.polling import STANDBY_S, IsStandby, no_sta
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
 _IDLE_S = 0.5
-"""The minimum interval between passes while no queue has a follow-up record."""
+"""The minimum interval between passes while no queue stores a follow-up for another cluster node."""
 _OTHERS_PER_S = 200
-"""How many of the queues that this daemon does not serve may be polled for follow-ups per second.
+"""How many queues per second are polled for follow-ups, among those that this daemon does not serve.
 
-The rate is exceeded only to poll all of them within ``others_every_s``.
+With very many such queues, the rate is higher, so that each is still polled every ``others_every_s``.
 """
 _NAMES_KEPT_S = 5.0
 """How long the names of all queues are cached while all of this daemon's queues are asleep."""
@@ -48,23 +48,26 @@ class _Progress:
 
     queue: QueueKeys
     newest: str = "0"
-    """The id of the follow-up record after which the next pass reads."""
+    """The read position in the queue's stream of follow-ups: the id after which to continue."""
     delivered: OrderedDict[str, float] = field(default_factory=OrderedDict)
-    """The monotonic time of each record's first delivery, keyed by record id, oldest first."""
+    """The monotonic time at which each follow-up was first sent to its target node, by id, oldest first."""
     failed: OrderedDict[str, None] = field(default_factory=OrderedDict)
-    """The ids of the records whose delivery failed. They are retried in turn, and hold up no others."""
+    """The ids of the follow-ups that could not be delivered to their target node.
+
+    They are retried in turn, and hold up no others.
+    """
 
     @property
     def known(self) -> int:
-        """The number of follow-up records that await their second delivery, or a retry after a failure."""
+        """The number of follow-ups to send again, after an error or in case a failover has lost them."""
         return len(self.delivered) + len(self.failed)
 
     def due_again(self, now: float) -> list[str]:
-        """Returns the ids of up to `PAGE` follow-up records whose second delivery is due."""
+        """Returns the ids of up to `PAGE` follow-ups to resend now, in case a failover has lost them."""
         return [id_ for id_, at in islice(self.delivered.items(), PAGE) if now - at >= KEPT_S]
 
     def to_deliver(self, page: Page) -> list[FollowUp]:
-        """Returns the records of a page to deliver now: the new records, and those that were reread."""
+        """Returns the follow-ups of a page to deliver now: the new ones, and those due to be resent."""
         new = [
             record for record in page.new if record.id not in self.delivered and record.id not in self.failed
         ]
@@ -93,10 +96,12 @@ class _Progress:
 class FollowUps:
     """The maintenance work that delivers follow-ups to queues on other nodes of a cluster.
 
-    Each pass delivers a page of each queue's follow-up records, and deletes the records that it has delivered
-    twice. Queues with a backlog get further passes at once. Queues that this daemon does not serve are polled
-    too, because perhaps no daemon serves them, and the queue of a group's callback has the records of its
-    members.
+    Such a follow-up is stored in the queue of the task that caused it. Each pass delivers a page from each
+    queue, and a backlog gets further passes at once. A follow-up is delivered twice before it is deleted, in
+    case a failover loses the first delivery.
+
+    All queues are polled, because even an unserved queue can store follow-ups: a callback's queue has those
+    that enqueue the group's members.
 
     Args:
         others_every_s: the maximum interval for polling the queues that this daemon does not serve. It is
@@ -183,9 +188,10 @@ class FollowUps:
         self._others_at = now + min(max(len(names) / _OTHERS_PER_S, _IDLE_S / 2), self._others_every_s)
 
     def _deliver(self, pages: Sequence[tuple[_Progress, Page]]) -> Operation[None]:
-        """Delivers the follow-up records that are due, and deletes the records that were delivered twice.
+        """Delivers the follow-ups that are due to their target nodes.
 
-        Progress is recorded only after the replies, because a pass may be dropped at any round trip.
+        Each is sent a second time later, in case of a failover, and then deleted. Progress is recorded only
+        after the replies, because a pass may be dropped at any round trip.
         """
         due = [progress.to_deliver(page) for progress, page in pages]
         replies = iter((yield from send_each([deliver_follow_up(record) for some in due for record in some])))
@@ -216,9 +222,10 @@ class FollowUps:
 
     @staticmethod
     def _delete(records: Sequence[FollowUp]) -> Operation[None]:
-        """Deletes delivered follow-up records, and then shortens the TTL of their delivery marks.
+        """Deletes delivered follow-ups from their source queues.
 
-        A record whose deletion fails is handled again in a later pass.
+        It then shortens the TTL of the keys by which the target nodes recognize duplicates. If a deletion
+        fails, a later pass handles the follow-up again.
         """
         ids: dict[QueueKeys, list[str]] = {}
         for record in records:

@@ -16,9 +16,9 @@ from chronosd.log import get_logger
 log = get_logger("chronosd.supervisor")
 
 _JUMP_S = 2.0
-"""The largest change of the server's clock offset that does not count as a jump of the clock.
+"""How far the server's clock may shift against this host's before that counts as a jump of the clock.
 
-Even a round trip to a busy server takes less.
+Each reading is inexact by up to a round trip, which is shorter than this even on a busy server.
 """
 
 
@@ -31,7 +31,7 @@ class GracePeriod:
     def __init__(self, length_s: float) -> None:
         self.length_s = length_s
         self.wake: Callable[[], None] = lambda: None
-        """A callback that makes the heartbeat due, before other hosts consider this host's leases expired."""
+        """A callback that renews this host's leases soon, so that other hosts do not take its tasks."""
         self._until = 0.0
         self._is_renewed = True
         self._renewed_at = -math.inf
@@ -39,7 +39,7 @@ class GracePeriod:
         self._server_ahead_s: float | None = None
 
     def begin(self, reason: str, now: float) -> None:
-        """Suspends recovery until this host's leases are renewed and ``length_s`` has passed."""
+        """Suspends the recovery of expired leases until ``length_s`` after this host's next renewal."""
         if now >= self._until:
             log.info("recovery of other hosts' tasks waits", reason=reason, seconds=self.length_s)
         self._until = now + self.length_s
@@ -49,8 +49,8 @@ class GracePeriod:
     def renewed(self, now: float) -> None:
         """Records that this host has renewed its leases.
 
-        After an outage, the first renewal extends the grace period, so that other hosts get ``length_s``
-        more.
+        After the first renewal that follows an outage, the recoverer waits another ``length_s``, so that
+        other hosts can renew their leases too.
         """
         self._renewed_at = now
         if not self._is_renewed:
@@ -58,9 +58,9 @@ class GracePeriod:
             self._until = max(self._until, now + self.length_s)
 
     def note_server(self, run_id: str, now: float) -> None:
-        """Records the server's ``run_id``, and treats this host's leases as fresh if the server is new.
+        """Records the server's ``run_id``. If the server is new, this host's leases count as just renewed.
 
-        No host can have recovered their tasks while there was no server.
+        While there was no server, no other host could take over this host's tasks.
         """
         if run_id != self._run_id:
             self._run_id, self._renewed_at = run_id, now
@@ -85,7 +85,7 @@ class GracePeriod:
         return None if self._server_ahead_s is None else now + self._server_ahead_s + _JUMP_S
 
     def is_fresh(self, now: float) -> bool:
-        """Whether this host's leases were renewed so recently that no other host can have its tasks."""
+        """Whether this host renewed its leases too recently for another host to have taken the tasks."""
         return now - self._renewed_at < self.length_s
 
     def is_over(self, now: float) -> bool:

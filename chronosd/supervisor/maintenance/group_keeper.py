@@ -24,7 +24,7 @@ _EVERY_S = 6 * 3600.0
 A group lives for a week after each round, so many rounds may fail.
 """
 _FIRST_S = 60.0
-"""The delay before the first search for waiting members, because a new daemon has more urgent work."""
+"""The delay before a new daemon first extends the expiry of groups, because it has more urgent work."""
 _PAUSE_S = 0.01
 
 
@@ -51,7 +51,7 @@ class GroupKeeper:
         self._round_at = clock() + _FIRST_S
         self._server_time = 0.0
         self._left: list[tuple[QueueKeys, State, str]] = []
-        """The queue, state and cursor of each stream or set that the current round has yet to read."""
+        """The streams and sets still to be searched for members of groups, as (queue, state, cursor)."""
         self._errors: dict[str, BrokerError] = {}
         """The errors of the latest round over all queues, keyed by queue."""
 

@@ -46,7 +46,7 @@ def leases_of(workers: Iterable[SupervisedWorker]) -> Iterator[tuple[Lease, RowS
 
 
 class _Renewal(NamedTuple):
-    """The time of a queue's last lease renewal before its renewals began to fail, and its cluster node."""
+    """The last successful renewal of the leases in a queue that is now failing: when, and on which node."""
 
     at: float
     node: object
@@ -136,11 +136,11 @@ class Heartbeat:
         self._passed_at = began_at
 
     def _cut_off(self, names: set[str]) -> Operation[set[str]]:
-        """Returns the queues among ``names`` whose tasks other hosts may have recovered in an outage.
+        """Returns the queues among ``names`` in which other hosts may have taken over this host's tasks.
 
-        In these queues of a cluster, this host's leases have expired on a node that other hosts may have
-        reached. On a node that has restarted or taken over, the leases count as fresh, as on a new single
-        server.
+        That can happen on a cluster, if this host could not reach a queue's node for as long as a lease
+        lasts. A node that has since restarted or been replaced does not count, because it is assumed to have
+        been down for all hosts.
         """
         found = set()
         for name in names & self._failing.keys():
@@ -154,9 +154,10 @@ class Heartbeat:
         return found
 
     def _notify_workers(self, lost: dict[Lease, bool]) -> None:
-        """Tells each worker which of its unfinished tasks are no longer pending for it in Redis.
+        """Tells each worker which of its unfinished tasks it no longer owns in Redis.
 
-        ``lost`` maps each lease to whether it was renewed too recently for another host to have its task.
+        ``lost`` maps each lease to whether it was *fresh*, that is, recently renewed. No other host can have
+        taken the task of a fresh lease.
         """
         for worker in self._workers:
             on_board = {lease for lease, state in leases_of([worker]) if state in UNFINISHED}

@@ -36,9 +36,9 @@ class IncidentLog:
         self._growth: dict[tuple[str, Labels], tuple[int, float]] = {}
         """The value of each counter of lost leases or trimmed dead letters, and when it last grew."""
         self._announced: deque[float] = deque(maxlen=2)
-        """The times of the daemon's latest two announcements that are at least an interval apart.
+        """The times of the daemon's last two announcements, in Unix seconds by the server's clock.
 
-        They are Unix seconds by the server's clock.
+        Extra announcements between the periodic ones are not recorded.
         """
 
     def note_crash(self) -> None:
@@ -50,9 +50,10 @@ class IncidentLog:
         self._data_lost_at = max(at, self._data_lost_at or at)
 
     def note_announcement(self, reply: Announced) -> None:
-        """Records an announcement, and a loss of data if the server has forgotten the previous two.
+        """Checks the reply to an announcement for a loss of data, and records the announcement's time.
 
-        A failover may lose just the latest announcement, because replication is asynchronous.
+        Data counts as lost only if the server has forgotten the previous two announcements. A failover may
+        lose just the latest, because replication is asynchronous.
         """
         announced, at = self._announced, reply.at // 1  # the server stores whole seconds
         if announced and not (announced[-1] <= at < announced[0] + _ANNOUNCEMENT_KEPT_S):
@@ -63,7 +64,10 @@ class IncidentLog:
             announced.append(at)
 
     def recent(self, values: Values) -> Incidents:
-        """Returns the recent incidents that the daemon publishes. ``values`` are the daemon's counters."""
+        """Returns recent crashes, lost data or leases, and trimmed dead letters, for the daemon's state.
+
+        ``values`` are the daemon's counters.
+        """
         now = self._clock()
         for key, count in values.counters.items():
             is_watched = key[0] == LEASES_LOST or (key[0] == TRIMMED and key[1][1] == State.ARCHIVED.label)

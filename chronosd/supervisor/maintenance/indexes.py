@@ -44,7 +44,7 @@ _POLL_S = 0.1
 _ASLEEP_S = 10.0
 """The interval at which a sleeping queue's index is maintained and its limits are renewed."""
 _MAX_BEHIND = 4
-"""The maximum number of queues with an unindexed backlog that index a full batch in one round trip."""
+"""The maximum number of queues whose backlogs one round trip indexes. Further queues wait their turn."""
 
 
 @dataclass(slots=True)
@@ -63,14 +63,14 @@ class _Queue:
     """Whether this daemon's configured limits have to replace the limits that are stored in Redis."""
     is_indexed: bool
     keeps_foreign: bool
-    """Whether stored limits that differ from this daemon's are kept even if no daemon renews them."""
+    """Whether to keep another daemon's limits per key or kind in Redis, even after that daemon stops."""
     is_behind: bool = False
     checked: Checked | None = None
     renew_at: float = -math.inf
     is_in_effect: bool = False
     """Whether the last pass found that the limits in Redis equal this daemon's configured limits."""
     foreign: Maintained | None = None
-    """The last reply of `maintain_index`, if its stored limits differed from the configured limits."""
+    """The last reply of `maintain_index`, if the limits in Redis differed from the configured limits."""
     foreign_since: float = 0.0
     seen_at: float = -math.inf
 
@@ -82,10 +82,10 @@ class Indexes:
     have an unindexed backlog.
 
     Args:
-        offer: tells workers how many tasks may start, by queue.
+        offer: called with the number of tasks that may start, keyed by queue, to offer them to the workers.
         is_serving: returns False while the daemon starts or drains.
-        defers: if true, a queue that sets neither ``per_key`` nor ``per_kind`` keeps the limits that a
-            stopped daemon has stored.
+        defers: true for an in-process worker, whose defaults must not replace a daemon's stored limits. It
+            applies to queues that set neither ``per_key`` nor ``per_kind``.
     """
 
     name = "indexes"
@@ -117,7 +117,7 @@ class Indexes:
         self._poll_at = -math.inf
         self._head_start_until: float | None = None
         self._errors: dict[str, BrokerError] = {}
-        """The errors since the last poll, keyed by queue."""
+        """The errors from Redis since the last pass that polled all indexed queues, keyed by queue."""
         self.wake: Callable[[], None] = lambda: None
         """A callback that makes the next pass of this maintenance loop due at once."""
 
@@ -193,9 +193,10 @@ class Indexes:
         return is_watched and self._pace.is_due(_name(queue), now)
 
     def _note(self, visited: Sequence[_Queue], replies: Sequence[Any], now: float, *, is_poll: bool) -> bool:
-        """Updates each visited queue from its reply of `maintain_index`; a poll also offers its tasks.
+        """Updates the state of each visited queue from its reply of `maintain_index`.
 
-        Returns whether any reply was successful.
+        If ``is_poll`` is true, it also offers the workers the tasks that may start. Returns whether any reply
+        was successful.
         """
         offers, paused = {}, self._paused()
         for queue in visited:

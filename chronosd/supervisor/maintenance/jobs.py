@@ -32,9 +32,9 @@ _WHILE_PAUSED_S = 1.0
 
 
 class MaintenanceJobs:
-    """The maintenance work that runs jobs that few queues have, such as firing stored schedules.
+    """The maintenance work for duties that only some queues need, such as firing stored schedules.
 
-    Each pass runs one batch of each of the jobs that have been due longest.
+    Such a duty is a *job*. Each pass picks the few most overdue jobs, and does a bounded part of each.
 
     Args:
         wake: makes the loop run soon.
@@ -80,7 +80,7 @@ class MaintenanceJobs:
         self._errors: dict[tuple[QueueKeys, str], BrokerError] = {}
 
     def note(self, queue: QueueKeys, job: str) -> None:
-        """Schedules a queue's maintenance job, whose key the forwarder has found or a worker has written."""
+        """Records that a queue has work for the maintenance job named ``job``, and schedules that job."""
         if job not in self._jobs:
             return
         self._noted.add((queue, job))
@@ -113,7 +113,8 @@ class MaintenanceJobs:
         """Enqueues a batch of notices, the tasks that report deleted or cancelled tasks to an adapter.
 
         Returns the seconds until the next batch, or None if no notice was left. A paused queue gets no
-        notices, because they would look like the tasks that an operator has just deleted.
+        notices. They would stay pending there, so an operator who has just emptied the queue would see it
+        fill up again.
         """
         if queue.name in self._paused():
             return _WHILE_PAUSED_S

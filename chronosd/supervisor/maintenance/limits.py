@@ -26,10 +26,10 @@ from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
 
 _ASK_S = 0.05
 _IDLE_S = 0.1
-"""The interval between polls of queues with limits while there is nothing to offer.
+"""The interval between polls of queues with limits while no task may start.
 
-It is the longest that a task waits for an offer of the daemon that polls, and is well within the burst of a
-rate limit.
+Unless the daemon is on standby, a task waits at most this long to be offered. The interval is well below
+`BURST_S`, so a rate limit loses no capacity between polls.
 """
 _NEVER_S = 60.0
 _BLOCKED_S = 1.0

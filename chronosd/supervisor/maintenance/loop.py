@@ -44,7 +44,10 @@ class PassResult:
     After a pass with errors and no progress, the loop backs off.
     """
     next_in_s: float | None = None
-    """The seconds until the next pass; None for the usual interval, rounded down by `align_to_tick`."""
+    """The seconds until the next pass; None for the loop's usual interval.
+
+    Only the usual interval is shortened slightly, so that several loops share one wake-up.
+    """
     errors: Mapping[str, BrokerError] = field(default_factory=dict)
     """The errors of the pass, keyed by queue name. The empty key is for an error of no single queue."""
 
@@ -76,7 +79,7 @@ class MaintenanceLoop:
         self.returned_at = now
         """When the loop last ended a pass, either successfully or with an error from Redis."""
         self.errors: dict[str, str] = {}
-        """The error messages of the last pass, keyed by queue. A missing group sets `lost_group` instead."""
+        """The error messages of the last pass, keyed by queue, except for a missing consumer group."""
         self.lost_group = False
         """Whether the last pass found a queue without its consumer group."""
         self.has_sent = False
@@ -84,11 +87,11 @@ class MaintenanceLoop:
         self.is_in_partial_outage = False
         """Whether a node or a queue of the cluster is unavailable.
 
-        Meanwhile no error is logged as over, because a pass without an error may not have needed that part of
-        the cluster.
+        Meanwhile the loop does not log that it has recovered from an error, because a successful pass may not
+        have needed that part of the cluster.
         """
         self._logged: dict[str, str] = {}
-        """The error messages that were logged, and whose end has not been logged yet, keyed by queue."""
+        """The last error that was logged for each queue. It is kept until the recovery has been logged."""
         self._pass: Operation[PassResult] | None = None
         self._commands: list[Command[Any]] = []
         self._backoff = Backoff(0.2, 5.0)

@@ -27,11 +27,11 @@ _SILENT_S = 3 * server.ANNOUNCED_EVERY_S
 class PeerDaemons:
     """The maintenance work with which an in-process worker finds the daemons that serve its queues.
 
-    Each pass reads the daemons' announcements.
+    Each pass reads the daemons' announcements in Redis.
 
     Args:
-        own_name: the name of this run of the worker.
-        on_change: called after `recoverable` or the result of `adapted` has changed.
+        own_name: the unique name under which this worker announces itself.
+        on_change: called when the daemons' lease times change, or which of the queues they serve.
     """
 
     name = "neighbours"  # the loop's name in the status and the metrics
@@ -49,15 +49,16 @@ class PeerDaemons:
         self._must_warn = not (config.base / Path(config.source).name).is_file()
         self._leases_s: set[float] = set()
         self.recoverable: frozenset[str] = frozenset()
-        """The queues that this worker may recover, because no running daemon serves them.
+        """The queues in which the in-process worker recovers expired leases, because no daemon serves them.
 
-        It is empty until the announcements have been read.
+        It is empty until the first pass has looked for daemons.
         """
 
     def adapted(self, config: Config) -> Config:
-        """Returns the configuration with its lease settings adapted to the daemons on the same queues.
+        """Returns the configuration with lease settings that are safe beside the daemons on the same queues.
 
-        It changes ``recover_min_idle`` and ``heartbeat_interval``, unless the user has set them.
+        ``recover_min_idle`` is raised to the daemons' longest lease time, and ``heartbeat_interval`` is
+        lowered to a third of their shortest. A value that the user has set is kept.
         """
         fitting = {
             "recover_min_idle": max([config.recover_min_idle, *self._leases_s]),

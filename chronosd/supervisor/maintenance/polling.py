@@ -25,9 +25,10 @@ from chronosd.supervisor.maintenance.loop import PassResult
 from chronosd.supervisor.maintenance.sleep import Sleeps, idle_s, never
 
 STANDBY_S = 5.0
-"""The interval at which a daemon on standby still polls its queues.
+"""The interval at which a daemon on standby polls its queues anyway, as a precaution.
 
-It is well below the time after which an occurrence of a schedule counts as missed.
+Polls also find the stored schedules that are due, so the interval is well below the delay at which an
+occurrence counts as missed.
 """
 _RENEW_S = 0.9
 _IN_DEMAND_S = 2.0
@@ -41,17 +42,17 @@ def no_standby() -> bool:
 
 
 class PollingLease:
-    """The maintenance work that decides, by a lease in Redis, whether this daemon polls or is on standby.
+    """The maintenance work that decides whether this daemon polls the queues, or is on standby.
 
-    Each pass renews this daemon's lease, or checks another daemon's lease. It sends nothing while all queues
-    sleep.
+    The daemon that holds the polling lease in Redis polls. Each pass renews that lease, or checks whether
+    another daemon holds it. It sends nothing while all queues sleep.
 
     Args:
-        owner: the name of this run of the daemon.
+        owner: a name that is unique to this start of the daemon.
         is_fit: returns whether this daemon can poll for others.
         on_change: called after `is_standby` has changed.
-        is_in_process: whether the supervisor runs in an application's process. The application may stall it,
-            so no daemon relies on it.
+        is_in_process: whether this is an in-process worker. Its application may stall it, so it never polls
+            on behalf of a daemon.
     """
 
     name = "polling_lease"
@@ -106,9 +107,9 @@ class PollingLease:
         return self._is_standby
 
     def skips(self, name: str, since: float = math.inf, /) -> bool:
-        """Whether a loop may skip a queue, because the queue sleeps or this daemon is on standby.
+        """Whether a loop may skip a queue, because the queue sleeps or another daemon does the polling.
 
-        It is the `Sleeps` callback for work that a daemon on standby leaves to the holder of the lease.
+        If ``since`` is given, the queue must have fallen asleep before that monotonic instant.
         """
         return self._is_standby or self._sleeps(name, since)
 
@@ -128,7 +129,7 @@ class PollingLease:
     def _is_held_elsewhere(self, now: float, *, is_fit: bool) -> Operation[bool]:
         """Returns whether another daemon holds the polling lease.
 
-        If no other daemon does, and this daemon ``is_fit`` to poll, it acquires or renews the lease.
+        Otherwise this daemon acquires or renews the lease, provided that it can poll for others (``is_fit``).
         """
         if not self._held and (yield from send(is_leased(self.key))):
             return True
@@ -157,7 +158,7 @@ class OfferPace:
     def __init__(self, is_standby: IsStandby) -> None:
         self._is_standby = is_standby
         self._asked_in: dict[str, int] = {}
-        """The whole second in which each queue last replied, keyed by queue.
+        """When each queue's startable tasks were last counted, in whole seconds, keyed by queue.
 
         Whole seconds are used because loops without work wake at whole seconds.
         """
@@ -171,7 +172,7 @@ class OfferPace:
         )
 
     def note(self, queue: str, offered: int, now: float) -> None:
-        """Records that a queue has replied, and how many of its tasks are ``offered`` to the workers."""
+        """Records that a queue's startable tasks were just counted, and how many are ``offered``."""
         self._asked_in[queue] = int(now)
         if offered:
             self._found_at[queue] = now

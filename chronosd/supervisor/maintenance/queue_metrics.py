@@ -61,7 +61,8 @@ class QueueMetrics:
     """The maintenance work that counts the tasks of the queues, one batch of queues per round trip.
 
     Args:
-        is_wanted: whether all queues are read, or only the queues that no daemon has announced.
+        is_wanted: whether the counts are wanted for metrics and pages. If not, only the queues that no daemon
+            serves are read, to warn of their tasks.
         unserved: is notified of the queues that no daemon serves.
         is_unchanged: returns whether a queue still has the tasks that it had at an instant.
         paused: returns the served queues that are paused, because a pause does not wake a queue.

@@ -35,18 +35,19 @@ log = get_logger("chronosd.supervisor")
 _SCRIPTS = ("read_pending", "retry", "requeue", "complete", "archive", "store_steps")
 """The Lua scripts that are loaded in advance on each new connection.
 
-A command whose script is missing has to be resent. That is too late to store the cursor of a run that has
-ended meanwhile.
+A command whose script is missing is resent after the rest of its pipeline. By then the attempt may have
+ended, and its `Task.cursor` could no longer be stored.
 """
 
 
 class ServedQueues:
-    """The queues that this daemon serves, with the loops that create their groups and read their pauses.
+    """The queues that this daemon serves, and two loops that prepare them.
 
-    During a reload, the queues of the next configuration are prepared too. Instants are monotonic.
+    One loop creates missing consumer groups, and the other reads which queues are paused. During a reload,
+    they cover the queues of the next configuration too. Instants are monotonic.
 
     Args:
-        skips: returns whether a queue's consumer group needs no check.
+        skips: returns whether a queue can be assumed to still have its consumer group.
     """
 
     def __init__(
@@ -106,15 +107,15 @@ class ServedQueues:
         return (self.setup.ready & self.pauses.known).issuperset(self._new(names))
 
     def preparation_error(self, names: Iterable[str]) -> str:
-        """Returns the errors from Redis that keep the new queues among ``names`` from getting their groups.
+        """Returns why Redis cannot create the consumer groups of the new queues among ``names``.
 
-        The string is empty if there are none.
+        The string is empty if there is no error.
         """
         errors = self.setup_loop.errors
         return "; ".join(f"queue {name}: {errors[name]}" for name in self._new(names) if name in errors)
 
     def forget_preparation(self) -> None:
-        """Stops preparing the next configuration's queues after a failed reload."""
+        """After a failed reload, stops creating consumer groups and reading pauses for its new queues."""
         self._set_names(self.names)
 
     def apply(self, names: Iterable[str]) -> None:
@@ -187,9 +188,10 @@ class QueueSetup:
         self.ready &= {queue.name for queue in queues}
 
     def note_created_by(self, board: Board) -> None:
-        """Reports a lost consumer group if a worker's board shows that the worker had to create one.
+        """Reports a loss of data if a worker's board shows that the worker had to recreate a consumer group.
 
-        Nothing is reported if that group may have been the first group of its queue.
+        This counts only if the supervisor had already set up the worker's queues. Before that, the group may
+        never have existed.
         """
         created_at = board.cells[Cell.GROUP_CREATED] / 1e9
         if created_at > self._grown_at and self.ready.issuperset(board.queues):
@@ -295,13 +297,14 @@ class Pauses:
         self._copies: dict[str, bool] = {}
         """On a cluster, the pause state that was last copied to each queue's own node, keyed by queue."""
         self._withheld: frozenset[str] = frozenset()
-        """The queues from which workers must not fetch: paused queues, and queues of unknown state.
+        """The queues from which workers must not fetch, because they are paused or might be.
 
-        The state is unknown if neither the set of paused queues nor the queue's copy could be read.
+        On a cluster, a queue might be paused if neither the set of paused queues nor the copy of its pause on
+        its own node could be read.
         """
 
     def set_queues(self, queues: Iterable[str]) -> None:
-        """Replaces the queues whose pause state later passes read."""
+        """Sets the queues to watch for pauses."""
         self._queues = tuple(queues)
         self.known.intersection_update(self._queues)
         self._copies.clear()

@@ -11,16 +11,15 @@ from chronosd.ipc.metrics import PROCESSED, CountedOutcome
 from chronosd.supervisor.maintenance.counters import ENDED, FAILED, Labels, Values
 
 _LATEST, _FAILING_SHARE = 10, 0.75
-"""The sample size and the threshold that decide whether a kind is failing.
+"""A kind counts as failing if more than `_FAILING_SHARE` of its latest attempts have failed.
 
-A kind is failing if more than `_FAILING_SHARE` of its latest attempts have failed. The sample has at least
-`_LATEST` attempts, if the last few minutes had that many.
+The sample reaches back until it has at least `_LATEST` attempts, but no further than a few minutes.
 """
 _SUCCEEDED, _DISCARDED = CountedOutcome.SUCCEEDED.label, CountedOutcome.DISCARDED.label
 
 
 class _Discards(NamedTuple):
-    """The number and timing of a kind's tasks that were discarded since the kind last worked."""
+    """How many of a kind's tasks failed and were deleted (``discard``) since the kind was last healthy."""
 
     tasks: int = 0
     last_at: float = 0.0
@@ -28,7 +27,10 @@ class _Discards(NamedTuple):
     """The seconds between the last two times at which tasks of the kind were discarded."""
 
     def is_ongoing(self, at: float) -> bool:
-        """Whether many tasks were discarded, and the next discard is not overdue at the kind's own pace."""
+        """Whether the kind still seems to be discarding its failed tasks.
+
+        Many must have been discarded, and the time since the last must be less than twice the previous gap.
+        """
         return self.tasks >= MANY_FAILURES and 0 <= at - self.last_at < 2 * self.gap_s
 
 
@@ -40,7 +42,7 @@ class RecentAttempts:
         self._recent: Counter[Labels] = Counter()
         self._increments: deque[tuple[float, Counter[Labels]]] = deque()
         self._discarded: dict[tuple[str, str], _Discards] = {}
-        """The tasks that were discarded since their kind last worked, keyed by queue and kind.
+        """The failed tasks deleted (``discard``) since their kind was last healthy, by queue and kind.
 
         This outlasts the sliding window, which holds too few attempts of a rare kind.
         """
@@ -60,7 +62,8 @@ class RecentAttempts:
         """Advances the sliding window to ``at``, and returns the attempts and failures of each kind in it.
 
         The window is `RECENT_S` long. The kinds are sorted by failures and then by attempts, highest first. A
-        rare kind that keeps discarding its tasks is also listed between its runs, without attempts.
+        rare kind is listed even without an attempt in the window, if its tasks keep failing and being deleted
+        (``discard``).
         """
         totals = Counter(
             {
@@ -99,7 +102,9 @@ class RecentAttempts:
         return sorted(kinds, key=lambda kind: (-kind.failures, -kind.attempts))
 
     def _count_discarded(self, at: float, increment: Counter[Labels]) -> None:
-        """Adds the newly discarded tasks, and resets the count of each kind that works again."""
+        """Counts the failed tasks that were just deleted (``discard``), and resets the counts of healthy
+        kinds.
+        """
         for (queue, kind, outcome), count in increment.items():
             if outcome == _DISCARDED:
                 before = self._discarded.get((queue, kind), _Discards(last_at=at))

@@ -34,14 +34,11 @@ _Errors = dict[str, BrokerError]
 
 
 class Rounds:
-    """Tracks the recoverer's *rounds*, each of which reads every queue's pending entries list to its end.
+    """Tracks the recoverer's progress through the queues' pending entries lists. Instants are monotonic.
 
-    It knows which queues the next pass visits, and where the pass continues in each list. Instants are
-    monotonic.
-
-    A queue is *asleep* if it has no work, and Redis will report the next write to it. Such a queue is visited
-    at most once more. The exception is a queue that chronos-go, the Go implementation, serves too, because
-    every round has to restore the expiry of its unique tasks' locks.
+    A *round* reads every list to its end, in one or more passes. A sleeping queue is read at most once more,
+    unless chronos-go serves it too. chronos-go shortens the expiry of unique tasks' locks, so every round has
+    to restore that expiry.
 
     Args:
         sleeps: returns whether a queue has been asleep since before an instant.
@@ -61,7 +58,7 @@ class Rounds:
         self.unfinished: list[str] = []
         """The queues whose pending entries lists the current round has not yet read to the end."""
         self.errors: _Errors = {}
-        """The errors of the current round over the pending entries lists, keyed by queue."""
+        """The errors since the recoverer last began to go through all queues, keyed by queue."""
         self._sleeps = sleeps
         self._is_empty = is_empty
         self._visited_at = dict.fromkeys(self.queues, -math.inf)
@@ -93,10 +90,11 @@ class Recoverer:
     """The maintenance work that takes over and settles other hosts' tasks whose leases have expired.
 
     Args:
-        grace: suspends the passes after an outage, when the leases of live workers look expired too.
-        availability: suspends them likewise for single queues of a cluster.
-        own_entries: returns the consumers of this host's tasks, by queue and entry. These tasks are left
-            alone.
+        grace: says how long to wait after an outage of Redis, when the leases of live workers look expired
+            too.
+        availability: says how long to skip one queue of a cluster after an outage of its node.
+        own_entries: returns the entries that this daemon's workers hold, as ``{queue: {entry: consumer}}``.
+            They are left alone.
     """
 
     name = "recoverer"
@@ -138,7 +136,8 @@ class Recoverer:
     def _next_pass_in_s(self, now: float) -> float | None:
         """Returns the seconds until the next pass, or None for the usual interval.
 
-        The wait is shorter if the round is unfinished, or if a queue's grace period ends sooner.
+        The wait is 0 while a pending entries list is only partly read. It is also shorter if a queue that is
+        skipped after an outage may be recovered sooner.
         """
         if self._rounds.unfinished:
             return 0.0
@@ -180,7 +179,10 @@ class Recoverer:
                 )
 
     def _hold_locks_shared_with_go(self, results: Mapping[str, Recovered]) -> Operation[_Errors]:
-        """Restores the expiry of unique tasks' locks, which chronos-go shortens when it runs a task."""
+        """Restores the expiry of unique locks in the queues of ``results`` that chronos-go serves too.
+
+        chronos-go shortens a lock when it runs the task.
+        """
         shared = [name for name, result in results.items() if result.is_shared_with_go]
         _, errors = yield from run_together({name: hold_locks(self._rounds.queues[name]) for name in shared})
         return errors

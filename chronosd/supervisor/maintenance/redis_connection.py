@@ -50,7 +50,7 @@ class RedisConnection:
         self.runner: SyncRunner | None = None
         """The runner that executes commands on the current connection; None while Redis is unreachable."""
         self.away_since: float | None = time.monotonic()
-        """The monotonic time since which Redis has been unavailable; None from `proved` until `lost`."""
+        """The monotonic time since which Redis has been unavailable; None while the connection works."""
         self.is_new = False
         """Whether the connection is new. The supervisor's loop resets this flag when it has reacted."""
         self.error = ""

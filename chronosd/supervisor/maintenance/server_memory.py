@@ -35,7 +35,7 @@ log = get_logger("chronosd.supervisor")
 _LEVELS = (0.5, 0.8, 0.95)
 """The fractions of the server's memory capacity at which a warning is logged."""
 _FALL = 0.1
-"""How far the used fraction of memory must fall below a level before that level is logged again."""
+"""How far the memory usage must fall below a warning threshold before that threshold can warn again."""
 _ALERT_SHARE = 0.8
 _RARELY_S = 60.0
 _NEAR_S = 0.2
@@ -70,9 +70,9 @@ class MemoryState:
 class ServerMemory:
     """The maintenance work that warns while Redis fills up, and applies ``janitor.max_memory``.
 
-    Each pass reads the memory usage of every server that has a queue, if any queue has changed. Without
-    changes, it reads only while the usage is high enough for the supplied alert rule, and then once a minute,
-    so that the alert can end.
+    Each pass reads the memory usage of every server that has a queue. While no queue changes, it normally
+    reads nothing. From 80 %, where chronosd's Prometheus rule alerts, it still reads once a minute, so that
+    the alert can end.
 
     Args:
         limit: ``janitor.max_memory`` in bytes; 0 for none.
@@ -142,7 +142,7 @@ class ServerMemory:
         return list(nodes.values())
 
     def _note(self, readings: Sequence[maintenance.Memory | None]) -> None:
-        """Records the fullest server's memory usage for the metrics, and warns at each new level."""
+        """Records the fullest server's memory usage for the metrics, and warns at 50, 80 and 95 %."""
         state = self._state
         self._is_forbidden = bool(readings) and not any(readings)
         if self._is_forbidden and self._limit:

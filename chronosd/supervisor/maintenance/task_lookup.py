@@ -21,7 +21,7 @@ from chronosd.supervisor.maintenance.loop import PassResult, succeeded
 from chronosd.supervisor.processes.blame import Entry
 
 LOOKUP_S = 1.0
-"""How long a log line waits for the id of its task, which only Redis knows."""
+"""How long a log line waits for a task's id to be read from Redis. Boards hold only stream entry ids."""
 _KEPT = 1000
 
 
@@ -50,13 +50,14 @@ class TaskLookup:
             self.wake()
 
     def is_pending(self, entries: Iterable[Entry]) -> bool:
-        """Whether the lookup of any of these entries has been requested, and its pass has not begun yet."""
+        """Whether any of these entries still waits for the next pass to look up its task id and kind."""
         return not self._asked.isdisjoint(entries)
 
     def note_blocked(self, entry: Entry, facts: Mapping[str, Any]) -> None:
-        """Requests that the next pass store, in a task's hash, a report that the task blocks its event loop.
+        """Requests that the next pass note in a task's hash that the task blocks its event loop.
 
-        The report is stored only if the task's id has been looked up.
+        ``facts`` are the note's content. The note is dropped unless the task's id is known by then; see
+        `ask`.
         """
         self._reports[entry] = orjson.dumps(dict(facts))
         self.wake()
@@ -69,7 +70,7 @@ class TaskLookup:
         return self._known.get(entry)
 
     def describe(self, entries: Iterable[Entry]) -> list[str]:
-        """Returns ``kind id`` for each entry's task, or ``queue entry`` if it has not been looked up."""
+        """Labels each entry as ``<kind> <task id>`` if these are known, else as ``<queue> <entry id>``."""
         return [" ".join(reversed(self._known.get(e) or (e[1], e[0]))).strip() for e in sorted(entries)]
 
     def run_once(self) -> Operation[PassResult]:

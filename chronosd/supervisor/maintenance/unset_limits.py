@@ -24,11 +24,13 @@ _DEFAULTS = JanitorConfig()
 class UnsetLimits:
     """The maintenance work that warns an in-process worker's user when finished tasks accumulate.
 
-    Each pass counts the tasks that a daemon's default limits would delete.
+    By default, a daemon deletes old completed and archived tasks, but an in-process worker does not. Each
+    pass counts the tasks that a daemon would have deleted.
 
     Args:
         queues: the queues that no daemon serves.
-        warned: the keys of ``janitor`` about which a warning was logged. Each new warning adds its key.
+        warned: the settings, such as ``max_completed``, that a warning has already named. Each new warning
+            adds to the set.
     """
 
     name = "unset limits"
