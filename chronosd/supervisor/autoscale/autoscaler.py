@@ -30,8 +30,8 @@ class Autoscaler:
     Each pass reads the workers' boards. It makes round trips only for a pool that is full and may grow.
 
     Args:
-        is_reloading: returns whether a reload is under way. A reload gives its new workers the sizes that it
-            finds, so the sizes must not change meanwhile.
+        is_reloading: returns whether a reload is under way. No pool is resized meanwhile, because the reload
+            starts new workers according to each pool's current size.
     """
 
     name = "autoscaler"
@@ -84,7 +84,10 @@ class Autoscaler:
         return PassResult(has_progress=True, next_in_s=CONFIRM_S if has_backlog else None, errors=errors)
 
     def _may_grow(self, pool: Pool, now: float) -> bool:
-        """Whether all workers of a pool are full, and the pool may add a worker that could run tasks."""
+        """Whether all workers of a pool are full, and another worker is allowed and would help.
+
+        It would not help while fetching is stopped, or while memory is short.
+        """
         fleet, places = self._fleet, self._fleet.layout.places_of(pool.name)
         if fleet.is_quiet or fleet.is_held or len(places) >= fleet.layout.maximum[pool.name]:
             return False
@@ -110,10 +113,10 @@ class Autoscaler:
         return counts
 
     def _count_movable(self, pool: Pool, errors: dict[str, BrokerError]) -> Operation[int]:
-        """Returns how many limited tasks of this pool lack a CPU core, and could move to new workers.
+        """Returns how many new workers could take over a CPU-bound ``max_in_flight`` slot or ordered key.
 
-        A limit's slot moves to another worker only with its next task. A full limit holds that task back, so
-        `_count_startable` does not count it.
+        Such slots can pile up in one worker. A slot moves only when its next task starts, so that task must
+        be pending. `_count_startable` omits it, because the limit still holds it back.
         """
         places = self._fleet.layout.places_of(pool.name)
         if not (crowded := sum(map(_crowded, places))):
@@ -150,10 +153,10 @@ class Autoscaler:
     def _removable(self, pool: Pool, places: Sequence[WorkerPlace], now: float) -> list[WorkerPlace]:
         """Returns the places that the pool can remove: those of idle workers, highest position first.
 
-        The pool's first place always stays. Workers with several slots share even a light load, so none may
-        ever be idle. One busy worker at a time is then chosen to stop fetching, unless it has a long task,
-        which would keep it alive beyond the pool's next growth. With ``overlap_workers: false``, only idle
-        workers are chosen.
+        The pool's first place always stays. Workers with several slots share even a light load, so it can
+        happen that none is ever idle. One busy worker at a time is then chosen, unless ``overlap_workers`` is
+        false. A worker with a long task is not chosen, because it could still be draining when the pool grows
+        again.
         """
         places = sorted(places, key=lambda place: -place.position)
         ages_s = {place: _ages_s(place, now) for place in places if place.worker and place.position}
@@ -184,9 +187,9 @@ def _utilization(place: WorkerPlace, now: float) -> float:
 
 
 def _crowded(place: WorkerPlace) -> int:
-    """Returns how many limited tasks of a place's worker lack a CPU core; see `Cell.CROWDED`.
+    """Returns how many tasks with ``max_in_flight`` or an ordered key lack a CPU core in a place's worker.
 
-    Each such task would fill another worker.
+    Each needs a core of its own, and so counts as the load of one more worker. See `Cell.CROWDED`.
     """
     return place.worker.board.cells[Cell.CROWDED] if place.worker else 0
 
@@ -211,7 +214,7 @@ def _ages_s(place: WorkerPlace, now: float) -> list[float]:
 
 
 def _tasks_per_worker(places: Sequence[WorkerPlace]) -> int:
-    """Returns how many tasks fill one worker of a full pool.
+    """Estimates how many tasks one worker can run at once, from a pool whose workers are all at capacity.
 
     That is fewer than the worker's slots if CPU time is the limit.
     """

@@ -62,7 +62,7 @@ class Demand:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether tasks were waiting for full workers at the last call of `growth`.
+        """Whether, at the last call of `growth`, tasks were waiting because all workers were full.
 
         If so, the next call is due after `CONFIRM_S`, instead of `SAMPLE_S`.
         """
@@ -90,13 +90,14 @@ class Demand:
         return min(math.ceil(backlog), size)
 
     def surplus(self, size: int, load: float, of_new_tasks: float = 0.0) -> int:
-        """Records a sample of a pool's ``load``, and returns how many of its workers are not needed.
+        """Records a sample of a pool's load, and returns how many of its ``size`` workers are not needed.
 
         Call it every `SAMPLE_S`.
 
         Args:
-            of_new_tasks: the part of the load that comes from workers that have fetched one of their current
-                tasks within the last `RECENT_S`.
+            load: the sum of the workers' utilizations; 1 is one fully used worker.
+            of_new_tasks: the load of only those workers that hold a task younger than `RECENT_S`. The pool
+                keeps spare capacity for this part, because more such tasks may arrive.
         """
         recent = self._recent
         recent.append(load)
