@@ -59,7 +59,7 @@ class Batcher:
         self._timeout_s = given.timeout_s
         self._confirm = given.confirm
         self._failure = ""
-        """The error for which a delivery is being resent. Calls that time out meanwhile report it."""
+        """The error that is making the client resend tasks, if any. Calls that time out report it."""
         self._new_runner = partial(
             async_runner,
             given.url,
@@ -132,17 +132,17 @@ class Batcher:
             calls.popleft()
 
     async def drive(self, procedure: Procedure[T]) -> T:
-        """Runs a procedure's requests on the shared connection, and returns its result.
+        """Runs a procedure on the event loop's connection, and returns its result.
 
         Raises BrokerError.
         """
         return await self._runner.drive(procedure)
 
     async def write(self, begin: Callable[[], Procedure[T]]) -> T:
-        """Runs the writing procedure that ``begin`` creates, and returns its result. Raises BrokerError.
+        """Runs a procedure that writes to Redis, and returns its result. Raises BrokerError.
 
-        With ``confirm``, it gets a dedicated connection, because the waits for confirmations on one
-        connection would add up.
+        ``begin`` creates the procedure. If the client has the setting ``confirm``, each procedure gets its
+        own connection, because waits for replicas or the disk add up on a shared one.
         """
         if self._confirm is None:
             return await self._runner.drive(begin())

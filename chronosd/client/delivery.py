@@ -144,7 +144,10 @@ class Bulk:
             yield batch
 
     def rounds(self, most_tasks: int) -> Iterator[list[Batch]]:
-        """Yields the batches in lists, each of which shares one round trip and one confirmation."""
+        """Groups the batches into lists that are sent, and confirmed, together.
+
+        A list ends once it has ``most_tasks`` tasks or `BATCH_BYTES`.
+        """
         batches: list[Batch] = []
         tasks = size = 0
         for batch in self.batches():
@@ -194,7 +197,7 @@ class Bulk:
     def result(self) -> list[TaskInfo]:
         """Returns a TaskInfo for each task, in order.
 
-        Raises the first error, with the number of enqueued tasks.
+        If any task was not enqueued, raises one error, whose message says how many were.
         """
         count = f" (tasks enqueued: {self._stored})"
         failure = self._failure
@@ -227,8 +230,9 @@ def delivery(
 ) -> Attempts[None]:
     """Returns the procedure that sends batches, and stores the replies in their drafts.
 
-    Unanswered batches are resent until the monotonic time ``until``. Ordered batches of one queue take a
-    round trip each, with as much time as the first. After one has failed, the later ones are not sent.
+    Unanswered batches are resent until the monotonic time ``until``. Ordered batches of one queue are sent
+    one at a time, and the time limit starts anew for each. If one fails, the queue's later batches are not
+    sent.
 
     Args:
         maybe_enqueued: these batches, or other batches of the same call, may have been stored already.

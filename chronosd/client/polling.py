@@ -19,14 +19,17 @@ from chronosd.errors import BrokerError, BrokerUnavailable
 T = TypeVar("T")
 
 _SHARE, _CROWDED_SHARE = 0.05, 0.5
-"""A pause between polls as a share of the time waited so far: normally, and at most when over budget."""
+"""The pause between polls, as a share of the time waited so far.
+
+It may grow to `_CROWDED_SHARE` while the process polls faster than `_COMMANDS_PER_S`.
+"""
 
 _COMMANDS_PER_S = 1_000
 _MAX_DEBT_S = 0.25
-"""The longest delay that the poll budget imposes, so that it recovers soon after many callers have left."""
+"""The longest delay that `PollBudget` imposes, so that a burst of polls does not slow later ones for long."""
 
 ONE_POLL_S = 2.0
-"""The time limit for a single poll, if the call's ``timeout`` leaves no time for it."""
+"""The time limit for a poll that begins at or near the deadline, as with ``result(timeout=0)``."""
 
 
 class PollBudget:
@@ -58,7 +61,7 @@ class Pace:
     budget: PollBudget = _PROCESS_BUDGET
 
     def pause_s(self, commands: int, now: float) -> float:
-        """Returns the pause after a poll of this many commands, and charges them to the budget."""
+        """Returns the pause after a poll, and counts the poll's commands against the shared rate limit."""
         waited_s = now - self.began_at
         crowded_s = min(self.budget.spend(commands, now), self.shortest_s + waited_s * _CROWDED_SHARE)
         return min(max(self.shortest_s, waited_s * _SHARE, crowded_s), self.longest_s)

@@ -66,7 +66,7 @@ async def areporting(drafts: Sequence[Draft]) -> AsyncIterator[None]:
 
 
 def report_rejected(drafts: Iterable[Draft], wait: Callable[[Any], Any] | None = None) -> None:
-    """Calls the ``not_enqueued`` hooks for the outbox drafts that Redis has rejected.
+    """Calls the application's ``not_enqueued`` hooks for the outbox tasks that Redis has rejected.
 
     ``wait`` awaits the result of an async hook.
     """
@@ -79,9 +79,9 @@ async def areport_rejected(drafts: Iterable[Draft]) -> None:
 
 
 def _order_lock(drafts: Sequence[Draft]) -> asyncio.Lock:
-    """Returns the lock that keeps concurrent calls with a key or a debounce in order during their hooks.
+    """Returns a lock to hold while the ``before_enqueue`` hooks run, so that they do not reorder tasks.
 
-    Other calls get a new lock, which delays nothing.
+    Order matters only if a draft has a key or a debounce. Otherwise the lock is new, and delays nothing.
     """
     if _in_hook.get() or not any(draft.new.flow and draft.new.flow.is_ordered for draft in drafts):
         return asyncio.Lock()

@@ -37,24 +37,24 @@ class TemporaryServer:
         self._application_urls = application_urls
         self._redirects_urls = redirects_urls
         self.replaced: set[str] = set()
-        """The addresses of the servers that were replaced in this test, without their passwords."""
+        """The addresses of the Redis servers that the temporary server has replaced in this test."""
         self.reached: set[str] = set()
-        """The servers of the application that a client was allowed to use in this test."""
+        """The addresses of the application's real Redis servers that clients kept using in this test."""
         self._workers: list[tuple[str, Callable[[], bool]]] = []
-        """For each redirected `Worker`, the server that was replaced, and whether the worker still runs."""
+        """The original Redis address of each `Worker` on the temporary server, and whether it runs."""
         self.test_servers: set[str] = set()
-        """The URLs of the servers that fixtures have started, which are never replaced."""
+        """The URLs of the Redis servers that fixtures have started. Their clients are never redirected."""
         self.worker_url = ""
-        """The URL of a test worker's server. While it is set, clients are redirected there instead."""
+        """The Redis URL of the fixture ``chronosd_worker``. While set, it replaces the temporary server's."""
         self._own_url = ""
         self._cores: dict[tuple[Core, str], Core] = {}
-        """The core that each client uses in this test, keyed by its own core and `worker_url`."""
+        """The `Core` that each client uses in this test, keyed by its original `Core` and `worker_url`."""
         self._lock = threading.RLock()
         self._cleanup = ExitStack()
 
     @contextmanager
     def active(self) -> Iterator[None]:
-        """Redirects clients, and each `Worker` that starts, during one test."""
+        """Redirects clients and new `Worker` objects to the temporary server, during one test."""
         self._workers = [(server, is_running) for server, is_running in self._workers if is_running()]
         self.replaced, self.reached = {server for server, _ in self._workers}, set()
         TemporaryServer.current = self
@@ -70,9 +70,9 @@ class TemporaryServer:
                     core.close()
 
     def url_for_worker(self, url: str, is_running: Callable[[], bool], *, is_from_file: bool) -> str | None:
-        """Returns the URL that a `Worker` must use instead of ``url``; None if the test chose that server.
+        """Returns the temporary server's URL if ``url`` is the application's server; otherwise None.
 
-        Raises ConfigError.
+        ``is_from_file`` means that the `Worker` has its URL from chronos.yaml. Raises ConfigError.
         """
         if not self._is_application_server(url, is_from_file):
             return None
@@ -130,7 +130,7 @@ class TemporaryServer:
 
 
 class _Redirected(Core):
-    """A copy of a client's core that uses the temporary server, without a password or confirmations."""
+    """A copy of a client's `Core` for the test's Redis server, without a password or ``confirm``."""
 
     def __init__(self, original: Core, url: str) -> None:
         own = original.drafter
@@ -143,7 +143,10 @@ class _Redirected(Core):
 
 
 def _set_core(client: Any, core: Core) -> None:
-    """Stores a client's original core, so that a client that shares a redirected one is restored too."""
+    """The setter of ``client.core`` in a test.
+
+    It unwraps a `_Redirected`, which must not outlast the test.
+    """
     vars(client)["core"] = core.original if isinstance(core, _Redirected) else core
 
 

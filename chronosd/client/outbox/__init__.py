@@ -53,16 +53,17 @@ _ROW_OPTIONS: Final = OPTIONS.keys() - {
     "timeout",
     *FlowOptions.__annotations__,
 }
-"""The names of the options that are stored in a row unchanged."""
+"""The names of the enqueue options that an outbox row stores unchanged."""
 
 _FINGERPRINT = re.compile(r'"fingerprint: ([0-9a-f]{64})":null')
 _DEFAULTS = re.compile(r'"defaults: ([^"]*)":null\}$')
-"""Matches the note on default arguments in the string that `_context_of` returns."""
+"""Extracts the names of the defaulted arguments from the string that `_context_of` returns."""
 
 _BACKOFF_FACTOR: Final = 5
-"""After a failed send, the application sends nothing for this many times the duration of that send.
+"""The pause after a failed send of outbox tasks, as a multiple of that send's duration.
 
-Otherwise each of its requests would wait while Redis does not answer. The relay sends the skipped tasks.
+Without it, each of the application's requests would wait while Redis does not answer. The skipped tasks stay
+in the outbox table, from which a daemon sends them.
 """
 
 _backoff_until: WeakKeyDictionary[Drafter, float] = WeakKeyDictionary()
@@ -81,8 +82,8 @@ class OutboxRow(NamedTuple):
     options: str
     """A JSON object with the enqueue options that differ from the defaults; times and durations in seconds.
 
-    It also holds ``namespace`` and the time ``expires_at``; ``receipt``, the receipt's name, if the
-    application chose the task's id; and ``digest``, for ``unique`` or ``debounce``, if the digest is not the
+    It also has ``namespace``, and may have ``expires_at``. A task with a custom id has ``receipt``, the name
+    of its receipt. A unique or debounced task has ``digest``, the hash of its arguments, unless that is the
     SHA-256 of ``args``.
     """
 
@@ -98,7 +99,7 @@ class OutboxTask(TaskInfo):
     row: OutboxRow = field(repr=False)
     draft: Draft = field(repr=False, compare=False)
     call: tuple[Any, Any, Mapping[str, Any]] = field(default=("", NO_ARGS, {}), repr=False, compare=False)
-    """The kind, arguments and options of the enqueue call, for a recording client."""
+    """The kind, arguments and options of the enqueue call, for a test's `RecordingClient`."""
 
 
 def draft_outbox_task(drafter: Drafter, kind: Any, args: Any, options: Mapping[str, Any]) -> OutboxTask:
@@ -169,10 +170,10 @@ def _with_instants(task: NewTask, now_ms: int) -> NewTask:
 
 
 def _context_of(draft: Draft, payload: bytes) -> str:
-    """Encodes the trace context, headers, fingerprint and marks of default arguments as one string.
+    """Encodes a task's trace context and headers as one string, for its outbox row.
 
-    The last two are stored as headers without a value, which older relays ignore. Those relays would reject a
-    row with additional options.
+    The arguments' fingerprint and the names of defaulted arguments are added as headers without a value.
+    Older daemons ignore such headers, whereas they would reject a row with unknown options.
     """
     task, encoded, notes = draft.new, draft.new.headers, []
     if draft.fingerprint and draft.fingerprint != fingerprint(payload):
@@ -233,7 +234,7 @@ def draft_of_row(row: OutboxRow) -> Draft:
 
 
 def with_new_receipt(options: str) -> str:
-    """Returns a row's options with a new receipt, so that Redis treats the row as never sent."""
+    """Puts a new receipt name into an outbox row's JSON options, so that Redis sees the task as new."""
     return orjson.dumps(orjson.loads(options) | {"receipt": new_id()}).decode()
 
 
@@ -245,9 +246,10 @@ def _drafter(namespace: str) -> Drafter:
 
 @contextmanager
 def sending(drafter: Drafter, tasks: Iterable[OutboxTask]) -> Iterator[list[Batch]]:
-    """Yields the batches in which the caller delivers the tasks of a committed transaction.
+    """Gives a ``with`` block the batches to send for the tasks of a committed transaction.
 
-    An exception in the block is logged and not raised, because the relay will send the tasks.
+    The block's exceptions are logged and suppressed, because a daemon will send the tasks from the outbox
+    table.
     """
     tasks, started_at = list(tasks), monotonic()
     if started_at < _backoff_until.get(drafter, 0.0):

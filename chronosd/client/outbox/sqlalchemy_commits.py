@@ -46,7 +46,8 @@ class _Written(NamedTuple):
 class _Uncommitted(NamedTuple):
     """The outbox tasks of one open transaction.
 
-    The references are weak, so that a pool gets a leaked connection back.
+    It refers weakly to the transaction and its owner, so that a leaked connection still returns to
+    SQLAlchemy's pool.
     """
 
     transaction: ref[Any]

@@ -47,9 +47,9 @@ _SLEEP_S: Final = 24 * 3600.0
 """The longest sleep of a parent task, which then checks its child, in case no daemon could wake it."""
 
 _MAX_POLL_S: Final = 10
-"""The longest pause between a task's checks of its cancelled grandchildren, after 1, 2, 3 s and so on.
+"""The longest pause between a task's checks whether its cancelled grandchildren have stopped.
 
-It must poll, because the end of a grandchild wakes only the grandchild's own parent.
+The pauses grow by a second per attempt. The task must poll, because a grandchild wakes only its own parent.
 """
 
 _MIN_RETENTION_S: Final = 3600
@@ -92,7 +92,7 @@ class Children:
         raise failure
 
     def ended_at(self, name: str, child: Chain | Group, wait: Wait) -> Calls[float | None]:
-        """Returns when a child ended, by the server's clock; None if unknown.
+        """Returns when the child of the step ``name`` ended, by the server's clock; None if unknown.
 
         Enqueues the child first if necessary, and raises `Sleep` while the child runs.
         """
@@ -167,9 +167,10 @@ class Children:
         )
 
     def _ended(self, name: str, child: Chain | Group, wait: Wait) -> Calls[tuple[Wait, Reading | None]]:
-        """Enqueues the child if necessary, and returns the updated wait and the ended child's state.
+        """Enqueues the child if necessary, and raises `Sleep`, which ends the attempt, while the child runs.
 
-        Raises `Sleep` while the child runs. The state is None if the child's record is no longer stored.
+        Then returns the updated wait and a `Reading` of the child's workflow record; None if that record is
+        gone.
         """
         near, record = queues_of(child), None
         if wait.child:
@@ -192,9 +193,9 @@ class Children:
         return wait, reading
 
     def _refuse_to_resume(self, name: str) -> NoReturn:
-        """Archives the task, because its child was cancelled with it and cannot be resumed.
+        """Archives a rerun task whose child was cancelled along with the task, and cannot be resumed.
 
-        The child has not failed, and a new child would repeat the work that it has done.
+        The task cannot go on: the child has not failed, and a new child would repeat finished work.
         """
         self._ledger.store_soon({Field.CANCEL: IN_WAIT.encode()})  # it still is a cancelled task
         refusal = SkipRetry(
@@ -230,7 +231,7 @@ class Children:
         return wait
 
     async def _send_fully(self, send: Callable[[Any], Awaitable[object]], first: object) -> None:
-        """Sends a child, and delays a cancellation until it is stored, so it can be found and stopped."""
+        """Enqueues a child. A cancelled parent waits for Redis's reply, so that it can stop the child."""
         if self._core.is_recording:
             await send(first)
             return

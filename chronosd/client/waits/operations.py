@@ -94,17 +94,20 @@ class Waits:
         return self._with_resends(send(read_signal(queue, task.id, name, is_last=is_last)))
 
     def read_next_signal(self, task: Task[Any], name: str, position: int) -> Procedure[SignalValue]:
-        """Reads the first value of a task's signal at or after ``position``, or the next free position."""
+        """Reads the first of a signal's values at or after ``position``.
+
+        If there is none, the result has only the position of the next value to arrive.
+        """
         queue = self._namespace.queue(task.queue)
         return self._with_resends(send(read_next_signal(queue, task.id, name, position)))
 
     def drop_signal(self, task: Task[Any], name: str, value: bytes, position: int) -> Procedure[None]:
-        """Deletes the signal's value at ``position`` if it still equals ``value``. Idempotent."""
+        """Deletes value number ``position`` of those sent to a signal, if it equals ``value``. Idempotent."""
         queue = self._namespace.queue(task.queue)
         return self._with_resends(send(drop_signal(queue, task.id, name, value, position)))
 
     def forget_waits(self, task: Task[Any], fields: Sequence[str]) -> Procedure[object]:
-        """Deletes these fields from a task's hash: the waits of the options of a race that is decided."""
+        """Deletes the waits that a decided race no longer needs: these fields of the task's hash."""
         return self._with_resends(
             send(redis_command("HDEL", self._namespace.queue(task.queue).task(task.id), *fields))
         )
@@ -126,7 +129,7 @@ class Waits:
         return self._with_resends(read_record(self._namespace, record, is_brief=True))
 
     def read_left_children(self, child: Reading) -> Procedure[list[str]]:
-        """Reads the ids of the children that the archived tasks of a workflow were waiting for."""
+        """Reads the ids of the grandchildren that the archived tasks of ``child`` were waiting for."""
         return self._with_resends(read_left_children(self._namespace, child))
 
     def read_result(self, child: Reading) -> Procedure[bytes | None]:

@@ -55,14 +55,14 @@ class _Event(NamedTuple):
     at: float | None
     """When the event happened, by the server's clock; None if an earlier version or chronos-go caused it."""
     position: int = 0
-    """The position of the value among the values of its signal; 0 for a child."""
+    """For a signal, which of its values has arrived, counted from 1; 0 if the option is a child."""
 
 
 class Race:
     """One call of `chronosd.Task.first`, which waits for the first of several events. Raises InvalidTask.
 
     Args:
-        until: the deadline in Unix seconds if the race begins now, or 0 for none.
+        until: the deadline in Unix seconds, or 0 for none. A replay uses the stored deadline instead.
     """
 
     def __init__(
@@ -93,9 +93,10 @@ class Race:
         return [option.step for option in self._options.values()]
 
     def poll(self, wait: Wait | None) -> Calls[bytes]:
-        """Decides the race, cancels the losing children, and returns the result as JSON.
+        """Decides which option of `Task.first` has won, cancels the losers, and returns the result as JSON.
 
-        Raises `Sleep` while no option has won, and the timeout has not passed.
+        ``wait`` is the race's stored state, if any. Raises `Sleep` until an option wins or the timeout
+        passes.
         """
         if wait is None or not wait.is_decided:
             wait = yield from self._decide(wait)
@@ -129,7 +130,10 @@ class Race:
         return (None, None) if name is None else (name, self._known(name).read(found[2]))
 
     def _decide(self, wait: Wait | None) -> Calls[Wait]:
-        """Returns the race's wait with its winner or timeout recorded. Raises `Sleep` if it is undecided."""
+        """Returns the race's `Wait`, with the winner or timeout recorded. Raises `Sleep` if undecided.
+
+        ``wait`` is None for a new race.
+        """
         is_new, wait = wait is None, wait or self.unbegun
         while True:
             is_over = time_left(wait) <= 0
@@ -156,7 +160,7 @@ class Race:
                 )
 
     def _begun(self) -> list[_Option]:
-        """Returns the options that are signals, and the children that may already have been enqueued."""
+        """Returns the race's signals, and those of its children that may already have been enqueued."""
         return [
             option
             for option in self._options.values()
@@ -164,7 +168,11 @@ class Race:
         ]
 
     def _poll(self, options: Sequence[_Option], race: Wait) -> Calls[tuple[list[_Event], dict[str, Sleep]]]:
-        """Checks options, and returns the events that have happened, and the others' sleeps by name."""
+        """Checks these options of `Task.first`.
+
+        Returns an event for each option that has occurred, and a `Sleep` for each other option, keyed by its
+        name.
+        """
         events, sleeps = [], {}
         for option in options:
             wait = self._ledger.waits.get(_field(option), Wait())
@@ -215,7 +223,7 @@ class Race:
         return b"[%b,%b]" % (name, raw)
 
     def _open(self) -> dict[str, Wait]:
-        """Returns the stored waits of the race's options by field, even of options removed from the code."""
+        """Returns the stored waits of all options of `Task.first`, even removed ones, keyed by hash field."""
         return {field: wait for field, wait in list(self._ledger.waits.items()) if wait.race == self._name}
 
     def _forget(self, fields: list[str]) -> Calls[None]:

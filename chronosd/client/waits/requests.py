@@ -15,14 +15,14 @@ T = TypeVar("T")
 def request(core: Core, procedure: Procedure[T]) -> Calls[T]:
     """Runs a procedure through the task's client, sync or async, and returns its result.
 
-    Its errors end the wait, which cannot catch them.
+    The procedure's exceptions are not thrown into the calling generator, which therefore cannot catch them.
     """
     result: T = yield Blocking(core.drive, core.adrive, (procedure,))
     return result
 
 
 def is_late(core: Core, event_at: float | None, until: float) -> Calls[bool]:
-    """Whether an event came after a deadline, which its task may have slept through.
+    """Whether an event came after a wait's deadline. The task may have woken long after both.
 
     Args:
         event_at: by the server's clock. An event whose time is unknown is not late.

@@ -49,11 +49,16 @@ class Signals:
         self._steps, self._ledger = steps.waits, steps.ledger
 
     def take(self, name: str, unbegun: Wait, read: Read, wait: Wait | None) -> Calls[bytes]:
-        """Consumes the oldest value of a signal that no step has taken, and returns it as the wait's result.
+        """Polls for `Task.wait_for`: takes the signal's oldest unused value as the step's result.
 
-        A value that came too late gives a timeout. Without ``signal=``, the signal has the step's name, and
-        after the timeout a first value is rejected as late. Other values stay for the next wait. Raises
-        `Sleep` while there is no value.
+        Raises `Sleep` while there is no value, and returns ``null`` after the timeout. A late value stays for
+        a later wait. But if ``wait_for`` has no ``signal=``, Redis rejects a late value unless it is
+        appended.
+
+        Args:
+            unbegun: the wait as the current call describes it.
+            read: validates a value.
+            wait: the stored wait; None at the first call.
         """
         is_new, wait = (
             wait is None,
@@ -85,10 +90,10 @@ class Signals:
                 return stored + SIGNAL_MARK
 
     def verify(self, name: str, stored: bytes) -> Calls[None]:
-        """Checks that a stored result belongs to a ``wait_for`` without ``signal=``, or fails the task.
+        """Fails the task if a ``wait_for`` without ``signal=`` replays the result of another type of step.
 
-        A result without the signal's mark may be a timeout, a signal that release 0.4 has read, or the result
-        of another type of step.
+        A result passes if it ends with `SIGNAL_MARK`. Timeouts and the results of version 0.4 lack that
+        suffix, so a result also passes if the task's hash has a field for the signal.
         """
         is_given = self._ledger.store is None or self._core.is_recording  # a test has supplied the result
         if stored.endswith(SIGNAL_MARK) or is_given:
@@ -139,9 +144,9 @@ class Signals:
                     return value
 
     def _pass_over(self, signal: str, value: SignalValue) -> Calls[int]:
-        """Skips a value that was sent for another wait, and returns the position from which to read on.
+        """Skips a signal's value that the console has addressed to another wait.
 
-        The value is deleted if that wait has ended.
+        Deletes the value if that wait has ended. Returns where in the signal's values to read next.
         """
         assert value.raw is not None
         if Field.STEP + value.wait in self._ledger.waits:
@@ -151,7 +156,10 @@ class Signals:
         return value.position
 
     def value_from(self, signal: str, position: int) -> Calls[SignalValue]:
-        """Reads the first value of a signal at or after ``position``, or the next free position."""
+        """Reads the first of a signal's values at or after ``position``.
+
+        If there is none, the result has only the position of the next value to arrive.
+        """
         return request(self._core, self._waits.read_next_signal(self._task, signal, position))
 
     def _drop(self, name: str, wait: Wait, value: SignalValue) -> Calls[Wait]:

@@ -42,10 +42,7 @@ from chronosd.task import Child, State
 T = TypeVar("T")
 
 MAX_MEMBERS: Final = 10_000
-"""The maximum number of a group's members.
-
-One script starts them all, and one message holds their results.
-"""
+"""The maximum size of a group: one script starts all members, and one message holds all results."""
 
 _RESTRICTED = [option for option in OPTIONS.values() if option.in_workflow is not ...]
 _REASONS = {
@@ -102,10 +99,13 @@ class WorkflowTask:
     delay_ms: int
     at_ms: int | None
     defaults: frozenset[str] = frozenset()
-    """The marks of the arguments that the caller did not pass; see :mod:`chronosd.handlers.defaults`."""
+    """A ``name=checksum`` item for each defaulted argument; see :mod:`chronosd.handlers.defaults`."""
     flow: Flow | None = None
     given: Mapping[str, Any] | None = None
-    """The call's options if it gave the kind by name, so that a declaration may apply later; else None."""
+    """The caller's options if the kind was given by name; else None.
+
+    At enqueueing, the client may merge them with the kind's declared options.
+    """
 
     @property
     def wait_ms(self) -> int:
@@ -147,7 +147,7 @@ class Chain(Child):
 
         Raises:
             InvalidTask: the task cannot be stored, or an option is not possible in a chain.
-            PayloadTooLarge: the arguments are too long for any client.
+            PayloadTooLarge: the arguments exceed the largest possible ``max_payload``.
         """
         where = f"task {len(self) + 1} of the chain"
         _check_call(where, "then", kind, _rejected)
@@ -210,7 +210,9 @@ class Chain(Child):
         return [part.link() for part in self.tasks[1:] if any(tasks_of(part))]
 
     def first(self, chain_id: str) -> tuple[Message, WorkflowTask]:
-        """Returns the message of the chain's first task, with the later links, and that task.
+        """Returns the message and the `WorkflowTask` of the chain's first task.
+
+        The message carries the chain's later links.
 
         The chain must not begin with a group that has members.
         """
@@ -262,7 +264,7 @@ class Group(Child):
 
         Raises:
             InvalidTask: the task cannot be stored, or an option is not possible in a group.
-            PayloadTooLarge: the arguments are too long for any client.
+            PayloadTooLarge: the arguments exceed the largest possible ``max_payload``.
         """
         where = f"member {len(self) + 1} of the group"
         _check_call(where, "add", kind, _rejected)
@@ -311,12 +313,13 @@ class Group(Child):
         """Sets the callback, which reads the results of the members with ``task.group_results(T)``.
 
         Args:
-            allow_failures: run it when every member has succeeded, been archived or been deleted. It reads
-                the errors with ``task.group_failures()``.
+            allow_failures: run the callback even if members were archived or deleted, once all have ended. It
+                reads their errors with ``task.group_failures()``.
 
         Raises:
-            InvalidTask: the task cannot be stored, an option is not possible here, or there is a callback.
-            PayloadTooLarge: the arguments are too long for any client.
+            InvalidTask: the task cannot be stored, an option is not possible here, or the group already has a
+                callback.
+            PayloadTooLarge: the arguments exceed the largest possible ``max_payload``.
         """
         where = "the callback of the group"
         _check_call(where, "on_complete", kind, _rejected)
@@ -357,7 +360,7 @@ class Group(Child):
 
 
 def numbered(chain: Chain) -> list[WorkflowTask | Group]:
-    """Returns a chain's links in the order of their ids, with each empty group replaced by its callback."""
+    """Returns a chain's links in order, but replaces each group without members by its callback."""
     return [part.callback or part if isinstance(part, Group) and not part else part for part in chain.tasks]
 
 

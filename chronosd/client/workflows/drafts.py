@@ -50,9 +50,9 @@ def draft_chain(
     root: str = "",
     parent: Parent | None = None,
 ) -> Draft | GroupPlan:
-    """Drafts a chain's first task, or the group that the chain begins with, which carries all later links.
+    """Drafts a chain's first task or group, whose messages carry all later links.
 
-    A child of `Task.run` has a ``parent``, and its id is given as ``root``. Raises InvalidTask,
+    For a child of `Task.run`, pass its ``parent``, and the chain's id as ``root``. Raises InvalidTask,
     PayloadTooLarge.
     """
     chain.check()
@@ -112,7 +112,7 @@ class GroupPlan:
         self.plan = _callback_plan(group, self.id) + later
         """The options of the callback and of later tasks; see :mod:`chronosd.broker.tasks.plan`."""
         self.beside: list[Command[Any]] = []
-        """Commands that accompany each request, to register the queues on a cluster, where no script can."""
+        """On a cluster, commands that add the queues to the set of all queues, which no script can reach."""
         if drafter.namespace.is_cluster:
             self.beside.append(register_queues(drafter.namespace, queues_of(chain or group)))
         self.has_callback = group.callback is not None
@@ -248,7 +248,7 @@ def _callback_plan(group: Group, group_id: str) -> str:
 
 
 def _with_plan(parts: Sequence[WorkflowTask | Chain | Group]) -> list[dict[str, Any]]:
-    """Returns the links of these parts, each with its line of the plan, so that their size can be checked."""
+    """Returns these parts as chain links, with each task's planned options added, to measure their size."""
     links: list[dict[str, Any]] = []
     for part in parts:
         if isinstance(part, WorkflowTask):

@@ -27,9 +27,10 @@ class DerivedStatus:
 
     @classmethod
     def of(cls, any_id: str, reading: Reading) -> Self | None:
-        """Derives the status of a workflow or of one of its tasks; None for a task that is stored.
+        """Derives the status of a workflow or of one of its tasks from the workflow record.
 
-        For a task, ``reading`` must cover only `Record.up_to` that task.
+        Returns None for a stored task, whose hash has its status. For a task, take ``reading`` from
+        ``record.up_to(any_id)``.
         """
         failure = reading.failure
         if any_id == reading.record.id:
@@ -55,13 +56,14 @@ class DerivedStatus:
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether ``result`` keeps waiting. A task after a dead letter waits for that task's rerun."""
+        """Whether `Client.result` should keep waiting, as it does for a task that a dead letter blocks."""
         return self.state in (State.PENDING, State.ACTIVE)
 
     def why_no_result(self, hint: str = "") -> ChronosError:
-        """Returns the error that ``result`` raises when it stops waiting.
+        """Returns the error that `Client.result` raises after a timeout, a failure, or a lost result.
 
-        ``hint`` is appended to the message if the workflow still runs, or has not reached the task yet.
+        ``hint`` is appended to the message if the workflow still runs, or has not yet reached the wanted
+        task.
         """
         name = f"{'workflow' if self.id == self.reading.record.id else 'task'} {self.id!r}"
         if self.state is State.PENDING:
