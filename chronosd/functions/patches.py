@@ -15,22 +15,25 @@ from chronosd.task import Task, running_task
 
 
 class Redirect(NamedTuple):
-    """A call of a ``using`` copy that has been redirected to a test's patch of the original function."""
+    """A call such as ``f.using(...).enqueue()`` that was passed to a test's patch of ``f.enqueue``."""
 
     patched: object
     options: Mapping[str, Any]
-    """The copy's options. They apply if the patch calls the real method, as with ``wraps``."""
+    """The options given to ``using``. They apply if the test's mock calls the real ``enqueue``."""
     task: Task[Any] | None
-    """The task that was running at the call, to tell it from the calls of a handler that runs inline."""
+    """The task that called ``enqueue``, if any.
+
+    A handler that the test runs within that call has another task, so its own calls are not affected.
+    """
 
 
 _redirect: ContextVar[Redirect | None] = ContextVar("chronosd_redirect", default=None)
 
 
 def patched_origin(origins: Sequence[object], method: str) -> object | None:
-    """Returns the first of these functions whose method a test has patched, if any.
+    """Returns the first `Function` in ``origins`` on which a test has patched ``method``, if any.
 
-    Returns None if that patch is itself making the current call.
+    Returns None if the current call comes from that patch, which must not be called again.
     """
     for origin in origins:
         if method in vars(origin):
@@ -40,7 +43,7 @@ def patched_origin(origins: Sequence[object], method: str) -> object | None:
 
 @contextmanager
 def redirected(origin: object, method: str, options: Mapping[str, Any]) -> Iterator[Callable[..., Any]]:
-    """Yields the patched method of ``origin``, which the caller calls instead of a copy with ``options``."""
+    """Yields a test's patch of ``origin``'s method. If the patch calls the real method, ``options`` apply."""
     token = _redirect.set(Redirect(origin, options, running_task.get()))
     try:
         yield vars(origin)[method]
@@ -49,7 +52,7 @@ def redirected(origin: object, method: str, options: Mapping[str, Any]) -> Itera
 
 
 def options_in_effect(function: object, own: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Returns a function's own options, or those of the ``using`` copy whose call a patch has passed on."""
+    """Returns ``own``, or the options of ``using`` if a test's mock has forwarded the current call."""
     redirect = _redirect.get() and _redirect_to(function)
     return own if redirect is None else redirect.options
 
