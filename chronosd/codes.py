@@ -15,7 +15,7 @@ from chronosd.task import State
 MANY_FAILURES = 5
 """The number of failed tasks of one kind that suggests an outage."""
 ONLY_ERRORS = math.inf
-"""The `Code.min_count` of a code whose warnings are not reported."""
+"""A value for `Code.min_count`: alerts report the problem only as an error, never as a warning."""
 
 
 class When(Enum):
@@ -41,43 +41,43 @@ class Family(Enum):
 
 
 class Harm(Enum):
-    """How ``doctor`` and the console rank a finding."""
+    """The kind of harm that a problem does, by which ``doctor`` and the console sort problems."""
 
     BY_COUNT = auto()
-    """The finding is ranked by its number of tasks.
+    """The problem ranks by the number of tasks that it affects.
 
-    A warning's tasks are only delayed, so they count for less.
+    If it is only a warning, the tasks are merely delayed, and count for less.
     """
     STOPS_QUEUE = auto()
-    """If the finding is an error, it affects every task of a queue or worker, however few were counted."""
+    """As an error, the problem stops a whole queue or worker, so it ranks first at any task count."""
     NEEDS_OPERATOR = auto()
-    """Work is not done until an operator acts, even if the finding is only a warning."""
+    """The problem needs an operator's action, so even as a warning it weighs as much as an error."""
     STANDING = auto()
-    """A warning that is the same every day. The console lists it among the remarks."""
+    """The warning describes a lasting condition. The console does not list it as urgent."""
 
 
 @dataclass(frozen=True, slots=True)
 class Code:
-    """The properties of one code of ``doctor``: its meaning, its rank, and how alerts report it."""
+    """One type of problem that ``doctor`` detects: its meaning, its harm, and how alerts report it."""
 
     meaning: str
     """The description of the code for the manual, in Markdown."""
     when: When
     sentence: str = ""
-    """The text of an alert for this code.
+    """The text of an alert for this problem.
 
-    It is fixed, because a finding's own text may quote the application.
+    It is fixed, because ``doctor``'s own text may quote the application's errors, which no alert may contain.
     """
     _: KW_ONLY
     reason: str = ""
-    """Why alerts never report this code; for the manual."""
+    """Why alerts never report this type of problem; for the manual."""
     min_count: float = 0
-    """The minimum number of tasks for which alerts report a warning.
+    """How many tasks a warning of this type must affect before alerts report it.
 
     Errors are reported whatever their count.
     """
     same_as: str = ""
-    """Another code that stands for the same problem at another stage.
+    """Another code that alerts treat as the same problem, as ``unserved`` counts as ``behind``.
 
     A change between the two sends no alert.
     """
@@ -85,13 +85,16 @@ class Code:
     is_event: bool = False
     """Whether the problem is a past event, rather than a lasting state.
 
-    An event is reported at the first check, and no message says that it has ended.
+    Alerts report an event without waiting for a second check, and never report its end.
     """
     counted_in: State | None = None
-    """The state whose sorted set ``doctor`` samples to count this code's tasks, if any."""
+    """The state whose sorted set ``doctor`` samples to count the tasks with this problem, if any."""
     harm: Harm = Harm.BY_COUNT
     quotes_errors: bool = False
-    """Whether a finding's text may quote an error of the application, although it names no task or kind."""
+    """Whether ``doctor``'s text for this problem may quote an error of the application.
+
+    The console then shows the text verbatim, as it does whenever a problem names a task or kind.
+    """
 
 
 _SETTING = "it describes a setting"
@@ -634,7 +637,7 @@ CODES: dict[str, Code] = {
         reason=_SETTING,
     ),
 }
-"""The properties of each code, in the order of the manual."""
+"""The problems that ``doctor`` can report, keyed by their codes, in the order of the manual."""
 
 _UNKNOWN = Code("", When.AT_ONCE, "An error was found")
 

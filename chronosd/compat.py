@@ -46,7 +46,10 @@ def client_attribute(name: str) -> Any:
 
 
 def status_with_old_keys(status: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the daemon's status with the old key ``steps``, which has ``loops`` under their old names."""
+    """Returns the daemon's status with the old key ``steps`` added.
+
+    ``steps`` is a copy of ``loops``, in which the maintenance loops have their former names.
+    """
     steps = {OLD_LOOP_NAMES.get(loop, loop): age_s for loop, age_s in status["loops"].items()}
     return {**status, "steps": steps}
 
@@ -57,7 +60,7 @@ def doctor_with_old_keys(report: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def meaning_with_old_keys(meaning: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns ``meaning`` for the JSON of ``chronosd check``, with the old key ``at once`` added."""
+    """Adds the old key ``at once`` to the explanation of the settings in ``chronosd check``'s JSON."""
     return {**meaning, "at once": meaning["concurrency"]}
 
 

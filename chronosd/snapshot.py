@@ -41,8 +41,8 @@ It is empty if the package is imported from an archive.
 def checksum() -> str:
     """Returns a checksum of the package's source and Python's version.
 
-    Processes with the same checksum can share boards and pickles. Call it early, because the files of
-    imported modules are read from disk again.
+    Processes with the same checksum can share boards and pickles. Call it early: it rereads the files of
+    imported modules, which an upgrade may replace.
     """
     import zlib
 
@@ -73,7 +73,10 @@ def lua_sources(*folder: str) -> dict[str, bytes]:
 
 
 class _Loader(SourceFileLoader):
-    """A module loader that uses an unchanged file's cached bytecode, and otherwise compiles the snapshot."""
+    """Loads a module from the source that ``import chronosd`` has read.
+
+    If the file still has that source, its cached bytecode is used.
+    """
 
     def get_code(self, fullname: str | None) -> CodeType | None:
         source = _sources[self.path]
@@ -110,7 +113,7 @@ class _Finder:
 
 
 def serve_imports() -> None:
-    """Makes all later imports of chronosd's modules use the snapshot, also in forked children."""
+    """Makes later imports use the source that ``import chronosd`` has read, also in forked children."""
     # Remove the finder of an earlier import, if a program has dropped chronosd from sys.modules since.
     sys.meta_path[:] = [finder for finder in sys.meta_path if type(finder).__module__ != __name__]
     # Insert it after the import hooks of tracers and test runners, which may wrap the loader.

@@ -147,8 +147,9 @@ def _tracer_of(provider: Any) -> Any:
 
 
 def of_call(queue: str | None = None) -> str:
-    """Returns the trace context for an enqueue call's tasks: of a span ``send <queue>``, else `current`.
+    """Returns the trace context to store with the tasks of an enqueue call.
 
+    If OpenTelemetry is tracing, that is the context of a span ``send <queue>``; otherwise it is `current`.
     Within a method marked with `sends`, the span lasts until the method returns. Elsewhere it ends at once,
     because the tasks are sent later, after a transaction has committed.
     """
@@ -164,7 +165,7 @@ def of_call(queue: str | None = None) -> str:
 def of_workflow() -> str:
     """Returns the trace context for the tasks of a new chain or group.
 
-    Unlike `of_call`, it creates no span outside a method that is marked with `sends`.
+    Within a method marked with `sends`, it uses that call's ``send`` span. Elsewhere it returns `current`.
     """
     call = _sending.get()
     return call.trace(None) if call is not None and call.is_open else current()
@@ -191,14 +192,17 @@ def sends(method: _Method) -> _Method:
 
 
 def _only_records(client: Any = None, *_: Any) -> bool:
-    """Whether a method belongs to a recording client, whose span must not cover a task that runs inline."""
+    """Whether ``client``, the ``self`` of an enqueue method, is a test's `RecordingClient`.
+
+    Such a client gets no ``send`` span, because it may run the handler within the call.
+    """
     return hasattr(client, "core") and client.core.is_recording
 
 
 class _Send:
     """The ``send`` span of an enqueue call in progress.
 
-    It starts with the first task, which names the queue.
+    The span starts only when the call drafts its first task, because the span's name includes the queue.
     """
 
     __slots__ = ("_queue", "_span", "_token", "_trace", "is_open")
@@ -212,7 +216,7 @@ class _Send:
         return self
 
     def trace(self, queue: str | None) -> str:
-        """The trace context for the tasks of this call."""
+        """Returns the trace context for the enqueued tasks. At first use, starts the span for ``queue``."""
         if self._trace is None:
             self._queue, self._trace = queue, current()
             if not is_unsampled(self._trace):

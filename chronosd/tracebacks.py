@@ -44,7 +44,7 @@ class _Part(NamedTuple):
 
     text: str
     path: str
-    """The source file of a call; empty for other parts."""
+    """The source file, if this part of the traceback is a stack frame; otherwise empty."""
     calls: int
 
 
@@ -103,11 +103,11 @@ def fold_libraries(text: str) -> str:
 
 
 def _worth_showing(stacks: list[list[int]], library: dict[int, str]) -> set[int]:
-    """Returns the indexes of the calls that `fold_libraries` keeps.
+    """Returns the indexes of the stack frames that `fold_libraries` keeps.
 
-    These are the application's calls, and in each stack the last call of each installed package that the
-    application calls. Such a package may belong to the application too, as may the package with which the
-    newest stack begins.
+    It keeps all frames of the application. An installed package may be the application's own code too, if the
+    application calls it directly, or if it begins the newest stack. Each stack keeps its last frame in each
+    such package.
     """
     called: set[str] = set()
     for stack in stacks:
@@ -135,9 +135,9 @@ def _package(path: str) -> str:
 
 
 def _by_importance(parts: list[_Part], stacks: list[list[int]]) -> list[int]:
-    """Returns the indexes of all calls, the most important first.
+    """Returns the indexes in ``parts`` of all stack frames, those most worth keeping first.
 
-    Among calls of equal importance, the newest exception and the innermost call come first.
+    Ties go to the newest exception and the innermost frame. ``stacks`` groups the indexes by exception.
     """
     stacks = [[index for index in reversed(stack) if parts[index].path] for stack in reversed(stacks)]
     stacks = [stack for stack in stacks if stack]
