@@ -115,15 +115,15 @@ class Need(Enum):
     """
 
     REQUIRED = auto()
-    """The client's call fails without the command's reply, and so waits until its deadline."""
+    """The client's call cannot succeed without this reply, so it waits for as long as its timeout allows."""
     PARTIAL = auto()
-    """The result of the client's call is incomplete without the command's reply.
+    """Without this reply, the client's call can still return a partial result.
 
-    The call waits for a stalled node, unless that node has already been stalled for a whole timeout. A
-    listing that takes many round trips therefore waits only once.
+    The call waits for an unresponsive cluster node only until the node has been silent for one timeout in
+    total. A listing therefore waits once, not in each of its round trips.
     """
     OPTIONAL = auto()
-    """The client's call can get its result without this reply, and does not wait for a stalled node."""
+    """The client's call can do without this reply, and does not wait for an unresponsive cluster node."""
 
 
 @dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen class is slower to instantiate
@@ -148,7 +148,7 @@ class Command(Generic[T]):
     """
 
     def with_need(self, need: Need) -> Command[T]:
-        """Returns a copy of the command with another `Need`, for a caller that can do without the reply."""
+        """Returns a copy of the command with a new ``need``: how much the caller depends on the reply."""
         return Command(self.words, self.parse, self.script, self.repeatable, self.caller, need, self.load)
 
 
@@ -277,7 +277,7 @@ The runner sends it the results of each attempt, or throws the attempt's BrokerE
 """
 
 Procedure = Generator[list[Command[Any]] | Attempt, list[Any], T]
-"""Any generator that a runner can execute: an `Operation` or `Attempts`."""
+"""Any generator of commands that a runner can execute, whether or not it controls its own resending."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,18 +285,18 @@ class Confirm:
     """The replicas and disks that must have a write before it counts as successful.
 
     A confirmed round trip ends with WAIT or WAITAOF, which cover only the writes of their own connection. A
-    resent script that finds its work done must therefore still write something. Replication and the
-    append-only file preserve the order of writes, so confirming that write also confirms the earlier ones.
+    script may be resent on a new connection, so it must write something even if its work is already done.
+    Writes reach replicas and disks in order, so confirming the new write also confirms the original.
     """
 
     replicas: int = 0
     disk: bool = False
     """Whether the primary, and ``replicas`` replicas, must flush a write to their append-only files."""
     share: float = 1 / 3
-    """The fraction of a call's timeout that is spent waiting for the confirmation of a write.
+    """The fraction of a call's timeout for which WAIT or WAITAOF may block.
 
-    The rest is left for a second wait after scripts were loaded, and for another attempt, perhaps on a new
-    primary.
+    The rest is reserved for resending the write, in case the server lacked the script or the primary has
+    changed.
     """
 
     @classmethod
@@ -323,7 +323,9 @@ class Confirm:
         return replace(self, share=0.8 * min(3 * self.share, 1))  # a reduced share stays reduced
 
     def appended(self, commands: Sequence[Command[Any]], timeout_s: float) -> list[Command[Any]]:
-        """Returns one server's commands, followed by WAIT, WAITAOF or both if any command is a script."""
+        """Returns one server's commands with WAIT, WAITAOF or both appended; unchanged if none is
+        a script.
+        """
         if not any(command.script for command in commands):
             return list(commands)
         # If both replicas and disk are requested, WAIT is sent too: WAITAOF alone would learn of a replica's
@@ -333,9 +335,10 @@ class Confirm:
         return [*commands, *(redis_command(*words, self.replicas, each_ms) for words in waits)]
 
     def results(self, commands: Sequence[Command[Any]], results: list[Any]) -> list[Any]:
-        """Returns the results of ``commands``, without the replies to the waits that `appended` added.
+        """Returns the results of ``commands``, without the trailing replies to WAIT and WAITAOF.
 
-        If the write was not confirmed, the result of each successful script becomes a BrokerUnavailable.
+        If the required replicas or disks do not have the write, the result of each successful script becomes
+        a BrokerUnavailable.
         """
         if len(results) == len(commands):
             return results

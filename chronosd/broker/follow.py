@@ -121,12 +121,12 @@ class GroupBegins:
 
     group: GroupSpec
     members: Sequence[tuple[TaskAddress, bytes]]
-    """The address of each member, in order, and its encoded message up to the workflow fields.
+    """Each member's address and the first part of its encoded message, in the members' order.
 
-    A member's task id is also its member id.
+    The rest of the message is shared. The task id in the address also identifies the member in its group.
     """
     before_index: bytes
-    """The encoded workflow fields that all members share, up to the value of ``group_index``."""
+    """The JSON text that all members' messages share, ending just before the number in ``group_index``."""
     after_index: bytes
 
     @property
@@ -153,7 +153,7 @@ class GroupWaits:
     """The queue of the group's callback, which holds the group's keys."""
     group_id: str
     seconds: int
-    """The minimum time from now for which the group continues to wait."""
+    """The minimum TTL, in seconds, that the group's Redis keys have afterwards."""
 
     @property
     def words(self) -> tuple[Any, ...]:
@@ -173,7 +173,7 @@ class GroupEnds:
     group: GroupSpec
     member_id: str
     then: Sequence[NextTask] = ()
-    """The tasks to enqueue if this follow-up archives the group's callback."""
+    """The ``on_dead_letter`` task that reports the callback, if the deletion archives the callback."""
 
     @property
     def words(self) -> tuple[Any, ...]:

@@ -268,11 +268,11 @@ def _check_workflow(workflow: dict[str, Any]) -> None:
 
 
 def _link(link: Any, path: str, *, is_member: bool = False) -> dict[str, Any]:
-    """Validates a chain's link, and returns it with its fields in Go's order.
+    """Validates a chain's link, and returns it with its fields in the order in which chronos-go writes them.
 
-    The order must be restored because Redis' JSON encoder, which is used for callbacks, does not keep it. A
-    member of the link's group must not contain a group itself, because deeper nesting could be read but not
-    written back. Raises MessageError.
+    The stored order may differ, because Redis' JSON encoder reorders the fields of a callback. Groups must
+    not be nested, because a deeply nested message could be decoded, but not encoded again. Raises
+    MessageError.
     """
     if type(link) is not dict:
         _wrong(path, "an object", link)

@@ -71,7 +71,7 @@ def _next_batch(waiting: Mapping[int, _Step]) -> dict[int, list[Command[Any]]]:
 def _send_distinct(commands: Sequence[Command[Any]]) -> Operation[list[Any]]:
     """Sends the commands and returns their results, but sends identical requests only once.
 
-    The checks of many queues ask for the same daemon states, which are long.
+    For example, ``doctor`` asks for the same large daemon states for every queue that it checks.
     """
     distinct = {(command.words, command.need): command for command in commands}
     unparsed = yield [replace(command, parse=lambda reply: reply) for command in distinct.values()]
