@@ -43,7 +43,7 @@ class HeldTask:
     consumer: str = ""
     """The consumer name of the worker that holds the task; empty if the task is delayed."""
     due_at: float = 0.0
-    """When the task is due, in Unix seconds; set only in the results of `delayed`."""
+    """When the task is due, in Unix seconds; 0 unless the function `delayed` has returned the task."""
 
     @property
     def daemon(self) -> str:

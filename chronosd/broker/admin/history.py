@@ -44,7 +44,7 @@ MINUTE_S = 60
 QUARTER_S = 900
 
 _HASHES = {MINUTE_S: (3600, 6 * 3600), QUARTER_S: (86400, 8 * 86400)}
-"""The span of one hash and how long it is kept after its end, keyed by a point's length; all in seconds."""
+"""The period that one Redis hash of counts covers, and its retention, keyed by resolution; in seconds."""
 
 _LATE_S = 10
 """The time after a minute's end by which every daemon has written its counts for that minute."""
@@ -113,7 +113,7 @@ class Counts:
     ended: Counter[str] = field(default_factory=Counter)
     """The number of attempts that ended, keyed by queue.
 
-    Queues that are not counted by name are added up under the empty name.
+    A daemon names at most 50 queues, and adds up any others under the empty name.
     """
     failed: Counter[str] = field(default_factory=Counter)
     """The number of attempts that failed, keyed by queue."""
@@ -150,7 +150,7 @@ class HistoryPoint(Counts):
     is_known: bool = False
     """Whether any daemon has written its counts for the point's period."""
     starts: int = field(default=0, kw_only=True)
-    """The number of daemons that started, and thus began to count, within the point's period."""
+    """The number of daemons that started during this minute or quarter of an hour."""
 
     def wait_s(self, share: float) -> float | None:
         """Returns the wait time within which ``share`` of the tasks started, such as 0.5 for the median.
@@ -176,7 +176,7 @@ class LiveHistory:
     current: tuple[HistoryPoint, ...] = ()
     """The points to which daemons are still adding counts: one, or two in the first seconds of a period."""
     began_at: float = 0.0
-    """When the daemons began to count; 0 if that was before the history's first point, or is unknown."""
+    """When the first daemon began to count attempts; 0 if that is unknown, or before the period shown."""
     counted_until: float = float("inf")
 
     @property
@@ -240,7 +240,10 @@ def _busiest(kinds: Mapping[str, KindCounts]) -> Mapping[str, KindCounts]:
 
 
 def _locate_point(at: int, seconds: int) -> tuple[int, int]:
-    """Returns the start time of the hash that covers the time ``at``, and the point's index in that hash."""
+    """Locates the counts for the Unix time ``at``: their hash's start time, and their period's index in it.
+
+    ``seconds`` is the period's length.
+    """
     span, _ = _HASHES[seconds]
     begin = at // span * span
     return begin, (at - begin) // seconds
@@ -265,9 +268,9 @@ It is keyed by (a point's length in seconds, the start time of the hash), and th
 def read_history(
     namespace: Namespace, since: float | None = None, finished: Finished | None = None
 ) -> Operation[tuple[HistoryPoint, ...]]:
-    """Returns the history's points since ``since``, without those that are still being counted.
+    """Returns the daemons' counts for each completed minute or quarter of an hour since ``since``.
 
-    The arguments are as for `read_live_history`. Raises BrokerError.
+    ``finished`` is a cache that the caller keeps between calls; see `read_live_history`. Raises BrokerError.
     """
     return (yield from read_live_history(namespace, since, finished)).complete
 
@@ -318,9 +321,9 @@ def read_live_history(
 
 
 def _began_at(hashes: Iterable[Mapping[str, Any]], points: Sequence[HistoryPoint]) -> float:
-    """Returns when daemons began to count: the earliest start of a daemon within the first known point.
+    """Returns when counting began: the earliest start of a daemon in the first period that has counts.
 
-    The result is 0 if there is no such start, or if that point is the first of ``points``.
+    It is 0 if unknown, as when the very first of ``points`` already has counts.
     """
     first = next((point for point in points if point.is_known), None)
     if first is None or first is points[0]:
@@ -330,9 +333,9 @@ def _began_at(hashes: Iterable[Mapping[str, Any]], points: Sequence[HistoryPoint
 
 
 def _counted_until(hashes: Iterable[Mapping[str, Any]], now: float) -> float:
-    """Returns the time up to which daemons have counted, which is the time of the newest report.
+    """Returns the time up to which the stored counts of attempts are current: that of the newest report.
 
-    It is at most one announcement interval ago, because a daemon skips a report if it has nothing to add.
+    An idle daemon skips its reports, so the counts are assumed to lag by one announcement interval at most.
     """
     reports = (float(at) * MINUTE_S for fields in hashes for name, at in fields.items() if name[:3] == "by ")
     return min(max([now - ANNOUNCED_EVERY_S, *reports]), now)

@@ -9,9 +9,9 @@ from chronosd.broker.commands import Command, call, redis_command, text
 from chronosd.broker.keys import Namespace
 
 _IN_PROCESS = " guest"
-"""The suffix of the member of ``P:daemons`` that marks a name as an in-process worker.
+"""The suffix that marks a name in the sorted set of daemons as an in-process worker.
 
-The worker renews this member in addition to its usual announcement.
+Such a worker announces itself like a daemon, and additionally under its name with this suffix.
 """
 
 

@@ -21,7 +21,7 @@ TASK_BYTES = 2048
 _OF_SCRIPTS = {"stats": 5, "weigh_set": 20}
 _OF_OTHER_SCRIPTS = 100
 _OF_RANGES = 25
-"""The estimated load of a range or scan command, which returns up to a few hundred short entries."""
+"""The estimated cost, in tasks read, of a range or scan command with up to a few hundred short items."""
 _RANGES = frozenset(("HGETALL", "HSCAN", "SSCAN", "XPENDING", "XRANGE", "XREVRANGE", "ZRANGE"))
 
 _BUDGET_AT = {"list_ready": -3, "list_active": -2, "list_set": -3}
@@ -34,10 +34,10 @@ _OF_ONE_TASK = ("read_brief", "read_task")
 
 
 def with_loads(operation: Operation[T]) -> Operation[T]:
-    """Runs an operation, and sets the ``load`` (the estimated cost) of each command that it yields.
+    """Runs an operation, and sets each command's ``load``: its estimated cost for Redis, in tasks read.
 
-    The lengths of messages are unknown until they are listed. A page of tasks is therefore first read with
-    room for short messages only. If that room was too small, the page is read again with its true load.
+    The lengths of messages are unknown until they are listed. A page of tasks is therefore first read with a
+    small limit on the reply's size. If the messages do not fit, the page is read again with its true load.
     """
     longest = 0
     with closing(operation):
@@ -56,9 +56,10 @@ def with_loads(operation: Operation[T]) -> Operation[T]:
 
 
 def _estimated(command: Command[Any], longest: int) -> Command[Any]:
-    """Returns a command with its estimated ``load`` set; a listing's reply is also limited to that load.
+    """Returns a command with its ``load`` set: roughly, the number of tasks that it reads.
 
-    ``longest`` is the size of the longest message that the operation has listed so far.
+    A listing's reply is capped in size, so that the estimate holds. ``longest`` is the size of the longest
+    message listed so far.
     """
     if command.load:
         return command
@@ -76,7 +77,7 @@ def _estimated(command: Command[Any], longest: int) -> Command[Any]:
 
 
 def _pages(commands: Sequence[Command[Any]], results: Sequence[Any]) -> list[tuple[int, RowPage]]:
-    """Returns (index, page) for each result that is a page of tasks read with a reduced size limit."""
+    """Returns (index, page) for each page of tasks whose reply `_estimated` has capped in size."""
     return [
         (index, result)
         for index, (command, result) in enumerate(zip(commands, results, strict=True))
@@ -85,9 +86,9 @@ def _pages(commands: Sequence[Command[Any]], results: Sequence[Any]) -> list[tup
 
 
 def _load_if_cut(command: Command[Any], page: RowPage) -> int:
-    """Returns the load of reading a page again with all its messages.
+    """Returns the cost, in tasks read, of reading a page again with all its messages.
 
-    The result is 0 if no message was omitted for lack of room.
+    The result is 0 if the messages already fitted into the first reply.
     """
     allowed = command.words[_BUDGET_AT[_name(command)] + 1]
     wanted = [(msg, size) for _, msg, size in page.rows if 0 < size <= allowed]

@@ -38,11 +38,13 @@ def publish(namespace: Namespace, queues: Iterable[str], letters: DeadLetters | 
 def or_published(
     queue: QueueKeys, messages: Iterable[Raw | None], given: Afterwards
 ) -> Operation[Afterwards]:
-    """Returns the ``on_dead_letter`` setting to apply when deleting tasks archives their groups' callbacks.
+    """Returns the ``on_dead_letter`` setting for the group callbacks that a deletion may archive.
 
-    ``messages`` are the messages of the tasks to be deleted from ``queue``. The setting is ``given`` if the
-    caller has one; otherwise the setting published for the callback's queue, or else for ``queue``. Redis is
-    read only if a task is a member of a group. Raises BrokerUnavailable.
+    The caller's own setting, ``given``, comes first. Without it, the setting that daemons have stored in
+    Redis for the callback's queue applies, and failing that the setting for ``queue``.
+
+    ``messages`` belong to the tasks to be deleted. Redis is read only if one of them is a member of a group.
+    Raises BrokerUnavailable.
     """
     if not any(isinstance(raw, bytes) and b'"group_id"' in raw for raw in messages):
         return given
@@ -61,8 +63,9 @@ def or_published(
 def for_cancellations(queue: QueueKeys, given: Afterwards) -> Operation[DeadLetters | None]:
     """Returns a queue's ``on_dead_letter`` setting if it also reports cancellations, and otherwise None.
 
-    Raises BrokerUnavailable if the published setting cannot be read. On a cluster, ``given`` is used instead,
-    because a node that is down must not block the queues on other nodes.
+    ``given`` is the caller's own setting; the daemons' setting is read from Redis. If that read fails, raises
+    BrokerUnavailable. A cluster falls back on ``given`` instead, so that one node's outage does not block the
+    queues on other nodes.
     """
     read: Command[bytes | None] = redis_command("HGET", queue.namespace.on_dead_letter, queue.name)
     (entry,) = yield from send_each([read.with_need(Need.OPTIONAL)])

@@ -34,7 +34,7 @@ class Order:
 
 
 def write_order(namespace: Namespace, daemon: str, order: Order, valid_s: float) -> Command[None]:
-    """Stores an order for a daemon, which expires after ``valid_s``."""
+    """Stores an operator's order (quiet or resume) for a daemon. The order expires after ``valid_s``."""
     key, valid_ms = namespace.order(daemon), math.ceil(valid_s * 1000)
     return redis_command("SET", key, orjson.dumps(order), "PX", valid_ms, parse=lambda _: None)
 
@@ -45,7 +45,10 @@ def read_order(namespace: Namespace, daemon: str) -> Command[Order | None]:
 
 
 def time_left(namespace: Namespace, daemon: str) -> Command[float]:
-    """Reads the seconds until a daemon's order expires; negative if there is no order, or it has no TTL."""
+    """Reads the seconds until an operator's order to a daemon expires in Redis.
+
+    The result is negative if there is no order, or it has no TTL.
+    """
     return redis_command("PTTL", namespace.order(daemon), parse=lambda left_ms: left_ms / 1000)
 
 

@@ -65,7 +65,7 @@ class Deployed:
         return None
 
     def problem(self, schedule: Schedule) -> str:
-        """Returns a description of a stored schedule's problem, for listings; empty if there is none."""
+        """Describes why a stored schedule's tasks would fail or never run; empty if no reason is known."""
         if schedule.queue not in self.queues:
             return "no daemon serves its queue"
         return defect.problem if (defect := self.defect(schedule)) else ""
@@ -89,7 +89,7 @@ class Affected:
 
     name: str
     defect: Defect
-    """The defect of the first affected schedule, whose name is in ``name``."""
+    """Why the schedules do not work, as found for the first of them, which ``name`` identifies."""
     count: int = 0
 
     @property
