@@ -74,9 +74,10 @@ def remembered() -> dict[Address, list[str]]:
 
 
 async def resolve(host: str, port: int) -> list[str]:
-    """Resolves a host without blocking, and falls back on the cached addresses if that fails.
+    """Resolves a host without blocking the event loop, and falls back on the cached addresses if that fails.
 
-    If no addresses are cached yet, the caller must set the time limit, and a failure raises OSError.
+    With cached addresses, it waits at most `LOOKUP_S`. Without them, it has no timeout of its own, and a
+    failure raises OSError.
     """
     import asyncio  # imported late, because CLI commands do not need it
 

@@ -23,19 +23,20 @@ T = TypeVar("T")
 _Call = tuple[AsyncConnection, "asyncio.Future[list[Any]]"]
 
 _TICKS = 20
-"""The number of ticks into which a stall timeout is divided.
+"""The number of consecutive short timers that make up the timeout for a cluster node's answer.
 
-It exceeds the iterations of the event loop that it takes to connect, log in and get a reply.
+Each iteration of the event loop uses up at most one, so there must be enough to connect, log in and get a
+reply.
 """
 
 
 @asynccontextmanager
 async def _timeout_in_ticks(stall_timeout_s: float, until: float) -> AsyncIterator[None]:
-    """A timeout of ``stall_timeout_s`` in which a blocked event loop counts as only one short tick.
+    """Like ``asyncio.timeout(stall_timeout_s)``, but hardly counts the time while the event loop is blocked.
 
-    With a plain ``asyncio.timeout``, a task that blocks the thread would make a healthy node seem stalled.
-    Such pauses may use half of the time until ``until``, on the loop's clock, because the call's other nodes
-    need the rest.
+    Otherwise a task that blocks the thread would make a healthy node seem unresponsive. ``until`` is the
+    call's deadline, on the loop's clock. The timeout is extended by at most half of the remaining time,
+    because the call's other nodes need the rest.
     """
     loop = asyncio.get_running_loop()
     last_tick_at = (loop.time() + until) / 2 + stall_timeout_s
@@ -174,8 +175,9 @@ class AsyncClusterRunner(AsyncRunner):
     ) -> list[Any]:
         """Waits for a node's replies, and returns the results of the commands.
 
-        If the node is slow, and the command is not a blocking read, the node must answer PING on another
-        connection meanwhile. Otherwise the call times out, unless it waits for stalled nodes.
+        A slow node is checked with PING on another connection, except during a blocking read. If the PING
+        fails too, the call times out early. With ``waits``, the call may instead wait until its deadline,
+        ``until``.
         """
         connection, asked = call
         try:
@@ -196,10 +198,10 @@ class AsyncClusterRunner(AsyncRunner):
     async def _keeps_waiting(
         self, node: str, commands: Sequence[Command[Any]], until: float, waits: bool
     ) -> bool:
-        """Whether to continue waiting for a slow node's reply.
+        """Whether to continue waiting for a node whose reply is late.
 
-        That is so if the node promptly answers PING on another connection, or if the call waits for the
-        stalled node.
+        The node must promptly answer PING on another connection. With ``waits``, it suffices that the reply
+        is needed and there was no failover.
         """
         try:
             await self._ping(node, until)

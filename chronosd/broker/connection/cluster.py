@@ -158,10 +158,10 @@ class Nodes:
         self._source = ""
         """The URL of the node from which the current slot map was read."""
         self._suspicion: Counter[str] = Counter()
-        """A score for each node; nodes with a higher score are asked for the slot map later.
+        """How much each node is distrusted; the most distrusted are asked for the slot map last.
 
-        It is highest for the node that last replied CLUSTERDOWN and for the source of the map that led there,
-        because those nodes may be cut off from the cluster.
+        A reply CLUSTERDOWN gives the highest score to its sender, and to the node that supplied the current
+        slot map, because both may be cut off from the cluster.
         """
         self._is_stale = True
         self.slots = SlotMap()
@@ -276,7 +276,7 @@ class Nodes:
                 yield from self._ask_for_slots(until=0.0)
 
     def _is_awaited(self, silent: _SilentNode, commands: Sequence[Command[Any]]) -> bool:
-        """Whether a node has stalled, and a waiting call needs replies that no other node can give."""
+        """Whether a node has timed out, but is worth waiting for, because ``commands`` need its replies."""
         if silent.stalled_at is None:
             return False
         needs = {command.need for command in commands if command.words[0] not in ("CLUSTER", *_FOR_ANY_NODE)}
@@ -303,10 +303,10 @@ class Nodes:
         return self._silent.get(node, _ANSWERS).stalled_at is not None
 
     def round_trip_deadline(self, until: float) -> float:
-        """Returns the deadline of the next round trip of a call that waits for a stalled node.
+        """Returns the deadline of the next round trip, given the deadline ``until`` of the whole call.
 
-        It may be later than ``until``, so that the other nodes do not seem stalled as well after one node has
-        used up the call's time.
+        One unresponsive node may have used up the call's time. The round trip then gets a little extra time,
+        so that the healthy nodes do not time out as well.
         """
         return max(until, monotonic() + min(self.stall_timeout_s, self._timeout_s))
 
@@ -378,7 +378,7 @@ class Nodes:
     ) -> Routing[tuple[list[Any], list[int]]]:
         """Performs one round trip, and returns its results and the indexes of the commands to resend.
 
-        Commands are resent only after a stall.
+        Commands are resent only if their node has timed out.
         """
         parts = self._split(commands)
         in_backoff = {
@@ -491,7 +491,8 @@ def slot_of(key: str) -> int:
 def _with_slot(command: Command[Any]) -> tuple[int | None, Command[Any]]:
     """Returns a command's hash slot (None if any node will do), and the command to send.
 
-    A script is given an extra key that never exists, so that the server rejects it during a migration.
+    A script gets an extra Redis key that never exists, which keeps the script from running on a half-migrated
+    hash slot.
     """
     words = command.words
     name = words[0]

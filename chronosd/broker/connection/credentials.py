@@ -116,8 +116,8 @@ class Credentials:
     def hold(self, login: Login) -> None:
         """Caches a login briefly, so that the next connections reuse it.
 
-        A node of a cluster must answer within a fraction of a second, and a password function may take
-        longer.
+        A cluster node counts as unresponsive if connecting takes more than a moment. A slow password function
+        must therefore run beforehand, not while connecting.
         """
         if login is not self._held:
             self._held, self._held_until = login, monotonic() + _HOLD_S
@@ -129,8 +129,8 @@ class Credentials:
     def _failed(self, error: Exception) -> BrokerUnavailable:
         """Returns the error to raise when getting the password has failed.
 
-        A provider's own error message is only logged, because it may contain a token, and raised errors are
-        stored and published.
+        The message of a password function's exception may contain a token, so it is only logged. The returned
+        error omits it, because that error may be stored in Redis and shown to others.
         """
         if isinstance(error, ConfigError):  # the password file may be being rewritten
             return NoPassword(str(error))
@@ -159,10 +159,10 @@ class Credentials:
 
 
 def _cause(error: Exception) -> TimeoutError | None:
-    """Returns the cause to attach to a failure to get the password: a bare TimeoutError, or None.
+    """Returns the ``__cause__`` for a failure to get the password: None unless it was a timeout.
 
-    The original error is withheld, because a dead letter also stores the causes of its error. A cluster's
-    client must still be able to recognize a timeout.
+    The original error may contain a secret, and a dead letter also stores the causes of its error. A
+    cluster's client must still be able to recognize a timeout.
     """
     return TimeoutError() if isinstance(error, TimeoutError) else None
 

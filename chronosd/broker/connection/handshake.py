@@ -15,9 +15,9 @@ from time import monotonic
 from chronosd.broker.connection.tls import is_untrusted
 
 FULL_SERVER_S = 2.0
-"""How long closed TLS handshakes are retried while the server answers no call."""
+"""How long to retry if the server aborts TLS handshakes, as at ``maxclients``, and answers no call."""
 _FORGET_S = 10.0
-"""The gap after which another closed TLS handshake starts a new series of retries."""
+"""How long after the server last aborted a TLS handshake the time limit for retrying starts afresh."""
 
 _CLOSED = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 
@@ -54,16 +54,15 @@ def tls_remedy(error: BaseException | None) -> str:
 
 
 def most_informative(errors: Sequence[OSError]) -> OSError:
-    """Chooses the error to report after all addresses of a host have failed.
+    """Chooses the error to report after all addresses of a host have failed; normally the last error.
 
-    It is the last error, unless one is a `HandshakeClosed`, because a dead address must not hide a full
-    server.
+    A `HandshakeClosed` is preferred, because it suggests that the server is up, but has too many clients.
     """
     return next((error for error in errors if isinstance(error, HandshakeClosed)), errors[-1])
 
 
 class ClosedHandshakes:
-    """Tracks one runner's current series of closed TLS handshakes, to decide how long to retry them.
+    """Decides how long a runner keeps retrying while the server aborts its TLS handshakes.
 
     Times are monotonic.
     """

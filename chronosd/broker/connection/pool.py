@@ -49,10 +49,10 @@ class FairSemaphore:
         return thread in self._holders or thread in self._waiters
 
     def acquire(self, timeout_s: float) -> float:
-        """Waits for a permit, and returns the monotonic deadline of the call that may then be made.
+        """Waits for the thread's turn to call Redis, and returns the monotonic deadline for that call.
 
-        Time spent behind calls that the server answers does not count towards the timeout, so the limit never
-        makes a call fail on a healthy server. Always call `release` afterwards, even after an error.
+        The timeout restarts whenever the server answers another thread, so queueing never makes a call fail
+        on a healthy server. Always call `release` afterwards, even after an error.
 
         Raises:
             TimeoutError: the server has answered no call for ``timeout_s``.
@@ -70,7 +70,10 @@ class FairSemaphore:
         raise TimeoutError
 
     def release(self) -> None:
-        """Releases the permit of the current thread, or ends its wait."""
+        """Releases the current thread's permit.
+
+        If `acquire` has failed, removes the thread from the waiters.
+        """
         thread = threading.get_ident()
         with self._mutex:
             self._waiters.pop(thread, None)

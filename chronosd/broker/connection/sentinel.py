@@ -32,7 +32,8 @@ _ANSWER_S = 0.5
 _OTHERS_S = 0.1
 """How long to wait for each remaining sentinel, once a majority has answered.
 
-A new connection still gets `_ANSWER_S`, because TCP, TLS and the login take several round trips.
+A sentinel that must first be connected to gets the longer `_ANSWER_S`, because TCP, TLS and the login take
+several round trips.
 """
 
 
@@ -185,10 +186,11 @@ class PrimaryTracker:
         return known.server
 
     def _is_stale(self, best: _SentinelView, answers: int) -> bool:
-        """Whether the best view is outdated, because its epoch is lower than that of an earlier view.
+        """Whether the sentinels' newest answer, ``best``, has an older configuration than one seen before.
 
-        A lower epoch is accepted if the sentinels have been set up again. That is assumed if all of them have
-        answered, or if a majority has answered and the primary has failed.
+        Each failover raises the configuration's number (epoch), but setting the sentinels up again resets it.
+        A reset is assumed if all sentinels have answered; ``answers`` counts them. After the primary has
+        failed, a majority suffices.
         """
         count, last = len(self._sentinels), self._last
         is_new_setup = answers == count or (self._known is None and 2 * answers > count)

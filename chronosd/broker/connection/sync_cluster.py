@@ -35,7 +35,7 @@ class SyncClusterRunner(SyncRunner):
     ) -> list[Any]:
         """Sends commands to their nodes in one round trip, and returns each result or BrokerError.
 
-        Without ``resend``, waiting for a stalled node is left to the caller.
+        Without ``resend``, commands for an unresponsive node fail early, for the caller to retry.
         """
         wait_until = until if self.waits_for_stalled_node else 0.0
         steps = self._nodes.run(commands, confirm, until - time.monotonic(), wait_until, resend)

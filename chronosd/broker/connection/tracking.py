@@ -79,7 +79,7 @@ class TrackingConnection:
 
     @property
     def is_ready(self) -> bool:
-        """Whether tracking is proved to work, and no reply is outstanding."""
+        """Whether a test has shown that the server reports writes to keys, and no reply is outstanding."""
         return self.is_proved and not self._expected
 
     def send(self, command: Command[Any], handle: Callable[[Any], object] | None = None) -> None:
@@ -101,10 +101,10 @@ class TrackingConnection:
             self.send(redis_command("DEL", self._probe))
 
     def check(self) -> None:
-        """Raises an error if the server is unresponsive, sends no notifications, or rejects a test command.
+        """Tests the connection, and raises an error if it no longer works. Call this method twice a second.
 
-        A server that is no longer the primary rejects a test write, and in a cluster also a test read. Call
-        this method twice a second.
+        The server must answer in time, report a test write, and accept the test commands. A demoted primary
+        rejects the test write, and in a cluster also the test read.
         """
         self.exchange()  # first, because the caller may have been too busy to read
         now = self._clock()
