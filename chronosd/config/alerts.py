@@ -34,9 +34,9 @@ def check_urls(config: Config) -> None:
 
 
 def key_of(index: int) -> str:
-    """Returns the key by which messages refer to a URL of ``alerts.to``, such as ``alerts.to[0]``.
+    """Returns the name of an alert URL in errors and logs, such as ``alerts.to[0]``.
 
-    The index counts URLs, not entries: an entry of the file may contain several URLs, or none.
+    The index counts URLs, not list items: one item of ``alerts.to`` may contain several URLs, or none.
     """
     return f"alerts.to[{index}]"
 

@@ -125,7 +125,7 @@ class EveryFrom:
 
     @property
     def fields(self) -> str:
-        """The spec without the time zone."""
+        """The interval and its start, such as ``@every 72h0m0s from 2027-01-01T19:00:00``."""
         return f"{self.interval.spec} from {self.start.isoformat()}"
 
     @property
@@ -144,7 +144,7 @@ class EveryFrom:
         return self._occurrence(self._count_until(instant))
 
     def first_after(self, last: int, instant: int) -> int:
-        """Returns the first occurrence that is after both ``last`` and ``instant``."""
+        """Returns the first occurrence after both ``last`` (a previous occurrence) and ``instant``."""
         return self.next_after(max(last, instant))
 
     def newest(self, last: int, until: int) -> int | None:
@@ -173,7 +173,7 @@ class Cron:
     """The timing of a schedule that is given as five cron fields in a time zone."""
 
     fields: str
-    """The cron fields as written, with single spaces, except for the spellings that `_for_go` replaces."""
+    """The cron fields as written, but respelled where chronos-go requires it: ``mon`` for ``monday``."""
     timezone: str
     """The name of the time zone; empty for UTC."""
     expression: str
@@ -213,7 +213,7 @@ class Cron:
         return _next_match(self.expression, local - timedelta(seconds=1)) == local
 
     def first_after(self, last: int, instant: int) -> int:
-        """Returns the first occurrence that is after both ``last`` and ``instant``."""
+        """Returns the first occurrence after both ``last`` (a previous occurrence) and ``instant``."""
         return self.next_after(max(last, instant))
 
     def newest(self, last: int, until: int) -> int | None:
@@ -296,7 +296,7 @@ def every(seconds: float) -> Every:
 
 
 def zone_of(rule: Rule) -> str:
-    """Returns the name of a rule's time zone, UTC by default; empty for an interval without a start."""
+    """Returns the name of a schedule's time zone, UTC by default; empty for ``every`` without ``start``."""
     return "" if isinstance(rule, Every) else rule.timezone or "UTC"
 
 
@@ -370,9 +370,9 @@ def _next_match(expression: str, after: datetime) -> datetime:
 
 
 def _for_go(words: list[str]) -> str:
-    """Joins cron fields, and rewrites spellings such as full day names in a form that chronos-go reads.
+    """Joins cron fields into a string that chronos-go can read: ``monday`` becomes ``mon``, for example.
 
-    ``L`` and ``#`` have no such form, and are kept.
+    ``L`` and ``#`` have no equivalent in chronos-go, and are kept.
     """
     if len(words) != 5:
         return " ".join(words).lower()
@@ -381,9 +381,10 @@ def _for_go(words: list[str]) -> str:
 
 
 def _weekdays_for_go(item: str) -> str:
-    """Rewrites a weekday or range that reaches the Sunday at the end of the week as a list of days 0 to 6.
+    """Rewrites weekday 7, or a range that wraps past Saturday, with the days 0 to 6.
 
-    Any other item is returned unchanged.
+    For example, ``fri-mon`` becomes ``5,6,0,1``. Other items, and likely typos such as ``5-1``, are
+    unchanged.
     """
     days = _DAYS | {str(day): day for day in range(8)}
     found = re.fullmatch(r"0*(\w+)(?:-0*(\w+)(?:/([1-9]))?)?", item.lower())

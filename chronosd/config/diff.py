@@ -43,8 +43,8 @@ _NAMED = ("queues", "pools", "handlers", "schedules")
 class Change:
     """One setting that differs between two configurations.
 
-    ``old`` and ``new`` are formatted for the log. ``old`` is empty for an added entry, and ``new`` for a
-    removed entry.
+    ``old`` and ``new`` are formatted for the log. ``old`` is empty if an item such as a queue was added, and
+    ``new`` is empty if it was removed.
     """
 
     path: str

@@ -14,10 +14,10 @@ _INSIDE = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)(?::-(.*))?", re.DOTALL | re.ASCI
 
 
 class Expanded(str):
-    """A string that contains the value of an environment variable, and is converted to the type of its key.
+    """A string from chronos.yaml in which an environment variable has been substituted.
 
-    It is converted even if it was quoted, which YAML requires inside ``{...}``. It may be a secret, so
-    messages show the text in the file instead.
+    Even if quoted, it can stand for a number or a boolean, because YAML forces quotes in
+    ``{weight: "${N}"}``. It may be a secret, so errors show ``${N}`` instead.
     """
 
     __slots__ = ()
@@ -28,14 +28,14 @@ class ExpansionError(ValueError):
 
 
 def expand(text: str, env: Mapping[str, str]) -> str:
-    """Replaces the variables in ``text``; the result is `Expanded` if there were any.
+    """Substitutes ``${VAR}`` and ``${VAR:-default}`` in ``text``. The result is `Expanded` if there were any.
 
-    As in a shell, the default is for variables that are unset or empty. A line end after a value is removed:
-    it comes from an environment file written on Windows, or from a secret made with ``echo``.
+    As in a shell, the default applies if the variable is unset or empty. A trailing newline, as from ``echo``
+    or a Windows file, is stripped from each variable's value.
 
     Raises:
         ExpansionError: a variable without a default is not set, or ``${`` is not followed by a name and
-        ``}``.
+            ``}``.
     """
     if "$" not in text:
         return text

@@ -93,7 +93,7 @@ class Amount:
     whole: bool = False
     """Whether fractions of a second are rejected."""
     false_is_zero: bool = False
-    """Whether ``false`` turns the setting off. A written 0 must still be within the limits."""
+    """Whether ``false`` turns the setting off, and is stored as 0. A literal 0 must be within the limits."""
 
     def read(self, value: Any) -> float:
         """Parses a setting's value into a number, and checks its limits. Raises ValueError."""
@@ -168,7 +168,7 @@ Rate = Annotated[
     WithJsonSchema({"type": "string", "pattern": r"^[0-9]+(\.[0-9]+)? *(/| per ) *[0-9A-Za-z., ]*[A-Za-z]$"}),
 ]
 StoredRate = Annotated[Rate, AfterValidator(_stored_rate)]
-"""The type of a key's or kind's rate limit, which must be at least 1/d: see `rates.Rate.in_whole_starts`."""
+"""The type of a key's or kind's rate limit: at least one start per day (see `rates.Rate.in_whole_starts`)."""
 
 
 def _workers(value: Any) -> Any:

@@ -25,9 +25,9 @@ _USED = (*_ADDRESS, "max_payload", "declarations", "django", "celery")
 
 
 def usable_part(tree: Tree, needs: Collection[str]) -> Config | None:
-    """Returns the configuration without its invalid values, which it removes from the validated *tree*.
+    """Removes the invalid values from *tree*, and returns the remaining configuration.
 
-    Returns None if a mistake may concern a key that clients use, or one of the top-level keys in *needs*.
+    Returns None if a mistake might affect a setting that clients use, or a top-level key in *needs*.
     """
     if not isinstance(at(tree.data, ("queues",)), dict):
         return None
@@ -44,7 +44,7 @@ def usable_part(tree: Tree, needs: Collection[str]) -> Config | None:
 
 
 def replace_alert_urls(tree: Tree) -> None:
-    """Replaces ``alerts.to`` with a placeholder, because only the daemon needs its secret variables."""
+    """Replaces ``alerts.to`` with a placeholder, so that only the daemon needs the secret alert URLs."""
     if isinstance(alerts := at(tree.data, ("alerts",)), dict) and "to" in alerts:
         alerts["to"] = ["unused://"]
         tree.problems[:] = [problem for problem in tree.problems if not _is_within(problem.path, "alerts.to")]
@@ -72,7 +72,7 @@ def _concerns(problem: Problem, used: set[str], tree: Tree) -> bool:
 
 
 def _may_stand_for(key: str, used: set[str], tree: Tree) -> bool:
-    """Whether an unknown top-level key may be meant as one of the used keys, or as a key of ``redis``."""
+    """Whether an unknown top-level key may be a typo or synonym for a key in ``used`` or under ``redis``."""
     meant = did_you_mean(key.lower(), [*known_keys(()), *RedisConfig.model_fields], "{}")
     absent = [name for name in _ADDRESS if name not in tree.data]
     if meant in used or meant in RedisConfig.model_fields or did_you_mean(key.lower(), absent):
@@ -91,8 +91,8 @@ def _is_within(path: str, section: str) -> bool:
 def _remove_wrong_tasks(tree: Tree) -> None:
     """Removes each invalid schedule, and an invalid ``on_dead_letter``, as a whole.
 
-    With a default for the invalid key, the section would describe another task. Clients then use the
-    definition that the daemon has published.
+    Clients fall back on the daemon's definition in Redis. Removing only the invalid key would apply its
+    default, and so describe a different task.
     """
     schedules = tree.data.get("schedules")
     names = list(schedules) if isinstance(schedules, dict) else []

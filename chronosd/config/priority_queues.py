@@ -33,7 +33,7 @@ def with_levels(queues: dict[str, QueueConfig]) -> dict[str, QueueConfig]:
 
 
 def levels_of(config: Config, queue: str) -> tuple[str, ...]:
-    """Returns a queue's priority levels, highest first, or only the queue itself without ``django``."""
+    """Returns a queue's priority levels, highest first. Unless ``django`` is set, that is just the queue."""
     found = tuple(f"{queue}{end}" for end in LEVELS)
     return found if config.django is not None and found[0] in config.all_queues else (queue,)
 
@@ -52,5 +52,5 @@ def is_implied(config: Config, name: str) -> bool:
 
 
 def named_queues(config: Config) -> dict[str, QueueConfig]:
-    """Returns the served queues without their priority levels, such as ``emails.high``."""
+    """Returns the served queues, omitting the extra queues for priorities, such as ``emails.high``."""
     return {name: queue for name, queue in config.queues.items() if named_queue_of(config, name) == name}

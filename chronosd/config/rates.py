@@ -55,14 +55,14 @@ class Rate:
         return Fraction(self.starts) / self.period_s
 
     def in_whole_starts(self) -> Rate:
-        """Converts the rate to whole starts per second, minute, hour or day.
+        """Converts the rate to an integer count per second, minute, hour or day: ``0.5/s`` becomes ``30/m``.
 
-        If it is a whole number in none of these periods, it is rounded down to whole starts per day.
+        If no period gives an integer, the count per day is rounded down.
 
-        The limits of keys and kinds are stored in this form. Daemons of 0.2 and before read only this form,
-        and would ignore all of a queue's stored limits if they found another. Storing a more exact rate
-        beside it would not help: each version would mistake the other's spacing for a changed limit, and
-        start a task early.
+        The limits of keys and kinds are stored in this form, because daemons of 0.2 and before ignore all of
+        a queue's limits if they find another. A more exact rate cannot be stored beside it: the versions
+        would compute different intervals between starts, mistake that for a changed limit, and start a task
+        early.
         """
         periods = (self.period_s, *_UNITS) if self.period_s in _UNITS else _UNITS
         period_s = next((s for s in periods if (self.per_second * s).denominator == 1), 86_400)
@@ -70,7 +70,7 @@ class Rate:
 
 
 def rate_warning(text: str) -> str:
-    """Returns a warning if the point in a valid rate may be meant as a thousands separator; else empty."""
+    """Returns a warning if the dot in a rate such as ``1.000/h`` may be a thousands separator; else empty."""
     if not _THOUSANDS.match(text):
         return ""
     rate, meant = Rate.parse(text), Rate.parse(text.replace(".", "", 1))

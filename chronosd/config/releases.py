@@ -14,10 +14,11 @@ from pathlib import Path
 
 
 def working_directory(base: Path) -> Path | None:
-    """Returns the working directory, as a path through symlinks if known; None if it has been deleted.
+    """Returns the working directory, with its symlinks unresolved if possible; None if it has been deleted.
 
     Args:
-        base: the directory of the configuration, which may reveal the symlinks. systemd sets no ``$PWD``.
+        base: the configuration's directory. Its path is searched for the symlinks too, because systemd sets
+            no ``$PWD``.
     """
     try:
         real = os.getcwd()
@@ -60,10 +61,10 @@ def follow_release(file: str, links: Mapping[str, Path]) -> str:
 
 
 def shared_dir(directory: Path) -> Path | None:
-    """Returns the directory beside a release link that all releases use instead of their ``.chronosd``.
+    """Returns the directory for the sockets and data that all releases share, such as ``.chronosd-current``.
 
-    Returns None without a symlink, for system symlinks such as ``/home``, and where any user could create
-    that directory.
+    Returns None if the path has no symlink, or only a top-level one such as ``/home``, or if the symlink is
+    in a world-writable directory.
     """
     link = release_link(directory)
     if link is None or link.parent == link.parent.parent or link.parent.stat().st_mode & stat.S_IWOTH:

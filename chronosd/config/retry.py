@@ -45,15 +45,16 @@ class RetryDelay:
     def with_settings(self, settings: Mapping[str, float]) -> RetryDelay:
         """Returns a copy in which ``settings`` override the fields of the same names.
 
-        An inherited cap is raised to the new base, because it would otherwise undo a longer base.
+        A new ``base`` above the current cap raises the cap too, so that it takes effect, unless ``cap`` is
+        also given.
         """
         inherited_cap = max(self.cap, settings.get("base", 0.0))
         return replace(self, **{"cap": inherited_cap, **settings})
 
     def draw_s(self, failures: int, random: Callable[[], float] = _random.random) -> float:
-        """Returns the delay after a failure: ``min(base * 2**failures, cap)``, less a random part.
+        """Returns the delay after a failure: ``min(base * 2**failures, cap)``, less a random share.
 
-        ``failures`` includes the latest failure, as in chronos-go.
+        That share is at most ``jitter``. ``failures`` includes the latest failure, as in chronos-go.
         """
         return max(FLOOR_S, (1 - self.jitter + self.jitter * random()) * self.longest_s(failures))
 
@@ -93,7 +94,7 @@ class RetryDelay:
         return report
 
     def with_report(self, report: Mapping[str, Any]) -> RetryDelay:
-        """Returns a copy with the settings that `to_report` has added to the report of a kind."""
+        """Returns a copy updated from a worker's report of one kind's backoff; the inverse of `to_report`."""
         settings = {field.name: report[field.name] for field in fields(self) if field.name in report}
         if "backoff" in report:
             settings["base"], settings["cap"] = report["backoff"]

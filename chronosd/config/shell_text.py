@@ -34,7 +34,7 @@ def parts_of(text: str) -> tuple[str, ...]:
 
 
 def as_command(line: str) -> str:
-    """Marks a line, already quoted for a shell, as a command."""
+    """Marks a quoted command line, so that the console can tell it from prose."""
     return ShellText("", line, "")
 
 

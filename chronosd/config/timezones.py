@@ -16,7 +16,9 @@ _MAX_LENGTH = 100
 
 
 def find_zone(name: str) -> ZoneInfo:
-    """Returns the time zone with this name, in any case. Its ``key`` is the spelling that Go reads too.
+    """Looks up a time zone by name, ignoring case.
+
+    Its ``key`` is the standard spelling, which chronos-go can read.
 
     Raises:
         ValueError: there is no such zone. The message is one sentence, and does not quote the name.
