@@ -28,15 +28,15 @@ class Severity(IntEnum):
     """How serious a difference between a sent value and the received value is, in ascending order."""
 
     HARMLESS = auto()
-    """The value has no declared type and arrives in its JSON form, or none of the caller's data is lost."""
+    """No data of the caller is lost, or an untyped value just takes its JSON form (tuple to list)."""
     INTENDED = auto()
-    """A serializer of the application changes the value on purpose."""
+    """The decoded value differs from the original because the application's own serializer changes it."""
     DROPPED = auto()
     """A field is lost, because the receiver's type lacks it, or a serializer leaves it out."""
     CHANGED = auto()
     """The receiver gets a different value or type."""
     REPLACED = auto()
-    """The receiver gets a default or a masked secret, which it would mistake for the value."""
+    """Decoding yields a default or a masked secret, which could be mistaken for the original value."""
     UNSTORABLE = auto()
     """A dict key is not a string, and no declared type restores it."""
 
@@ -58,14 +58,14 @@ class _Position(NamedTuple):
     hints: list[Any]
     """The types that are declared at this position, with unions split into their members."""
     is_input: bool = False
-    """Whether the value is raw input for validators, which may normalise it."""
+    """Whether the sent data here has yet to pass through validators, so that their changes are expected."""
     is_validated: bool = False
-    """Whether the value is part of a pydantic class, whose validators have already run."""
+    """Whether the sent data here is inside a pydantic instance, and so counts as validated already."""
     is_exact: bool = False
     is_serialized: bool = False
     """Whether a serializer of the application writes this value, or a value that contains it."""
     root: str = ""
-    """The name of the whole value."""
+    """The name of the outermost value, at which ``path`` starts, such as ``args.user``."""
 
     def child(self, key: Any, hints: list[Any]) -> _Position:
         found = [alternative for hint in hints for alternative in _alternatives(hint)] or [Any]
@@ -101,8 +101,10 @@ def differences(
     """Yields the differences between a sent and a received value, except conversions to the declared type.
 
     Args:
-        exact_keys: a key that arrives as text is `Severity.UNSTORABLE`, even if it has no declared type.
-        exact: conversions count too, except between collections and by the application's validators.
+        exact_keys: report each dict key that turns into a string as `Severity.UNSTORABLE`, even in an untyped
+            dict.
+        exact: report conversions too. Those by validators, or from one collection type to another, stay
+            exempt.
         name: what errors call the value.
     """
     if type(sent) is dict and type(arrived) is declared and not (exact_keys or exact) and has_fields(arrived):
@@ -217,7 +219,7 @@ def _compare_fields(
 
 
 def _supplied_fields(sent: Any) -> set[str]:
-    """Returns the fields that a model or dataclass fills in itself, in the receiver as in the sender."""
+    """Returns the fields whose values come from the class, not the caller, such as constant defaults."""
     if not is_model(sent):
         return {field.name for field in dataclasses.fields(sent) if not field.init}
     return {
@@ -313,7 +315,10 @@ def _class_of(hint: Any) -> Any:
 
 
 def _alternatives(hint: Any) -> Iterator[Any]:
-    """Yields a union's members, resolving aliases, and also ``Annotated`` if any may have validators."""
+    """Yields the types that an annotation allows, after resolving unions and aliases.
+
+    If one of them may have validators, the bare ``Annotated`` is yielded too, as a marker.
+    """
     if hint is Any:
         yield hint
         return

@@ -22,14 +22,14 @@ import orjson
 from chronosd.values.payload import encode_json, go_escapes
 
 Shape = Mapping[str, Any]
-"""The defaults and sets of a declared type, which a fingerprint needs to normalize arguments.
+"""What `fingerprint` needs to know of a type: its fields' default values, and which collections are sets.
 
-It is JSON, so that workers can publish it. It may have ``defaults`` (values by field), ``fields`` (shapes by
-field), ``each`` (the shape of all items or values), and ``is_set``.
+It is JSON, so that workers can publish it in Redis. It may have ``defaults`` (values by field), ``fields``
+(shapes by field), ``each`` (the shape of all items or values), and ``is_set``.
 """
 
 _DEEPEST = 4
-"""The maximum depth of nested classes in a shape, because a type may be recursive."""
+"""How many levels of nested classes `shape_of` describes. A recursive type needs such a limit."""
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple)
 _COLLECTIONS = (list, dict, abc.Sequence, abc.Mapping)
 
@@ -43,7 +43,11 @@ _decode = json.JSONDecoder(parse_float=_number).decode
 
 
 def fingerprint(payload: bytes, shape: Shape | None = None) -> str:
-    """Returns the SHA-256 of encoded arguments in their normal form, which is how Go writes them as a map."""
+    """Returns the SHA-256 of JSON arguments, after normalizing them: sorted keys, and ``1`` for ``1.0``.
+
+    That matches Go's JSON for a map. If the type's ``shape`` is given, defaults are filled in and sets are
+    sorted.
+    """
     # Other programs may store arguments that orjson cannot write, or a damaged shape.
     with suppress(ValueError, TypeError, AttributeError, RecursionError):
         if shape:
@@ -64,7 +68,7 @@ def _completed(value: Any, shape: Shape | None) -> Any:
 
 
 def shape_of(hint: Any, depth: int = 0) -> Shape:
-    """Returns the defaults and sets of a type, as a `Shape` for `fingerprint`.
+    """Returns a type's `Shape`: its fields' default values, and which of its collections are sets.
 
     The shape is empty for a type with neither, and for a union of several types other than None.
     """
@@ -83,7 +87,10 @@ def shape_of(hint: Any, depth: int = 0) -> Shape:
 
 
 def object_shape(hints: Mapping[str, Any], defaults: Mapping[str, Any], depth: int = 0) -> Shape:
-    """Returns the `Shape` of an object whose fields have these types, and these defaults as JSON values."""
+    """Describes an object for `fingerprint`, from its fields' types and JSON defaults.
+
+    ``depth`` is its nesting level.
+    """
     fields = {name: shape for name, hint in hints.items() if (shape := shape_of(hint, depth))}
     return {name: part for name, part in (("fields", fields), ("defaults", defaults)) if part}
 

@@ -28,11 +28,11 @@ class KnownKeys:
 
     def __init__(self) -> None:
         self.keys: set[str] | None = None
-        """The keys that the type accepts at this position; None if it drops no key here."""
+        """The keys that this JSON object may have; None if it needs no check for unknown keys."""
         self.fields: dict[str, KnownKeys] = {}
         self.items: KnownKeys | None = None
         self.values: KnownKeys | None = None
-        """The known keys of a mapping's values, if the type has a mapping at this position."""
+        """If this JSON object is declared as a mapping, the keys that each of its values may have."""
 
     def find_unknown(self, data: Any, found: set[str], path: str = "") -> None:
         """Adds the paths of the keys that the type would drop from ``data`` to ``found``.
@@ -53,14 +53,17 @@ class KnownKeys:
 
 
 def known_keys(form: WrittenForm) -> KnownKeys | None:
-    """Returns the JSON keys that a type reads; None if the type drops no keys that need checking."""
+    """Returns the JSON keys that a type accepts; None if there are none to check, as for ``list[int]``."""
     return _known_keys(form, [form.schema], {})
 
 
 def _known_keys(
     form: WrittenForm, schemas: Sequence[Schema], made: dict[frozenset[int], KnownKeys | None]
 ) -> KnownKeys | None:
-    """Returns the known keys of a value that any of ``schemas`` may read; None if none need checking."""
+    """Builds the `KnownKeys` for a union of ``schemas``; None if there is nothing to check.
+
+    ``made`` caches the results.
+    """
     by_id = {id(choice): choice for schema in schemas for choice in form.alternatives(schema, _sees_all_keys)}
     choices = by_id.values()
     if not choices or any(map(_sees_all_keys, choices)):
@@ -98,7 +101,7 @@ def _sees_all_keys(schema: Schema) -> bool:
 def same_keys_pattern(data: Any) -> bytes:
     """Builds a regular expression for compact JSON that has the same keys as ``data``, at the same paths.
 
-    It accepts other scalars, other strings without quotation marks, and arrays of other lengths.
+    Scalar values and array lengths may differ. A string that contains a quotation mark may fail to match.
     """
     if type(data) is dict:
         members = (re.escape(orjson.dumps(key)) + b":" + same_keys_pattern(data[key]) for key in data)

@@ -15,16 +15,20 @@ from typing import Any
 OPAQUE = "chronosd:opaque"
 RETRIES = "chronosd:retries"
 SENT = "chronosd:sent"
-"""The key in the result of a task that only sent a Celery message; its value is the Celery task's id."""
+"""The result key under which a task that sends a Celery message for the console returns the new task's id."""
 FROM_FORM = "chronosd:form"
-"""The header with which the console asks for a `SENT` result.
+"""The task header that marks a Celery call from the console's form.
 
-It is a header, because 1.1.0 would reject an additional argument.
+Such a task only sends Celery's message, and returns its id. Version 1.1.0 would reject an extra argument,
+hence a header.
 """
 CALL_FORM = '{"args": [...], "kwargs": {...}}'
 
 _KEY = f',"{OPAQUE}":'
-"""The opaque argument's key as it appears in JSON. No JSON string contains it, as quotes are escaped."""
+"""The text that precedes Celery's message in a payload.
+
+No JSON string contains it: its quotes would be escaped.
+"""
 _COUNT = re.compile(rf'\{{"{RETRIES}":(\d{{1,18}}),'.encode())
 
 
@@ -34,7 +38,7 @@ def has_opaque(payload: bytes) -> bool:
 
 
 def is_call(args: Any) -> bool:
-    """Whether decoded arguments have the form `CALL_FORM`, from which an adapter creates a message."""
+    """Whether arguments describe a Celery call: ``{"args": [...], "kwargs": {...}}``."""
     return (
         isinstance(args, dict)
         and args.keys() <= {"args", "kwargs"}
@@ -44,7 +48,7 @@ def is_call(args: Any) -> bool:
 
 
 def library_retries(payload: bytes) -> int:
-    """Returns how often the adapted library has retried a task, from the start of its encoded arguments."""
+    """Returns how often Celery has retried a task. The count is the first key of the payload."""
     found = _COUNT.match(payload)
     return int(found[1]) if found else 0
 
@@ -57,6 +61,6 @@ def without_opaque(args: Any) -> Any:
 
 
 def before_opaque(start: str) -> str:
-    """Returns the start of encoded arguments for display, without the library's message and retry count."""
+    """Returns the first part of a payload for display, without Celery's message and retry count."""
     shown = start.partition(_KEY)[0]
     return "{" + shown.partition(",")[2] if shown.startswith(f'{{"{RETRIES}":') else shown

@@ -79,7 +79,10 @@ def encode_plain(value: Any, name: str, max_bytes: int) -> bytes | None:
 
 
 def encode_small(value: Any, name: str, max_bytes: int) -> bytes | None:
-    """Encodes a plain value that has already passed `check_size`. Returns None if it needs an `Encoder`."""
+    """Encodes a value that has passed `check_size`, with orjson alone.
+
+    Returns None if the value needs an `Encoder`, as when it contains a model or a set.
+    """
     try:
         raw = go_escapes(orjson.dumps(value, _decimal_text, _OPTIONS))
     except TypeError:
@@ -94,7 +97,10 @@ def encode_small(value: Any, name: str, max_bytes: int) -> bytes | None:
 
 
 def canonical(value: Any, raw: bytes) -> bytes:
-    """Returns the canonical form of ``raw``, the JSON of ``value``: dicts are sorted, fields are not."""
+    """Returns ``value`` as canonical JSON, given its ordinary JSON ``raw``.
+
+    Dict keys are sorted, but the fields of models and dataclasses keep their order.
+    """
     try:
         return go_escapes(orjson.dumps(value, None, orjson.OPT_SORT_KEYS | orjson.OPT_PASSTHROUGH_DATACLASS))
     except TypeError:  # not serialised again, because an iterator would be exhausted by now
@@ -102,17 +108,21 @@ def canonical(value: Any, raw: bytes) -> bytes:
 
 
 def canonical_fields(fields: Mapping[str, Any], raw: bytes) -> bytes:
-    """Returns the canonical JSON of a function's arguments, which keep their order, as fields do."""
+    """Returns a function's arguments as canonical JSON, given their ordinary JSON ``raw``.
+
+    The arguments keep their order, but dicts within them are sorted.
+    """
     dumped = orjson.loads(raw).items()
     arranged = {name: _arranged(fields.get(name), value, sort_keys=True) for name, value in dumped}
     return go_escapes(orjson.dumps(arranged))
 
 
 def stable_part(value: Any, raw: bytes, again: bytes) -> bytes:
-    """Returns the JSON of ``value``, without the parts in which two of its canonical encodings differ.
+    """Returns the JSON of ``value`` without the fields that change each time it is encoded.
 
-    A serializer that encrypts writes a different string each time. Its field is left out as a whole, because
-    it may also contain the time or the name of a key, which differ only between processes.
+    ``raw`` and ``again`` are two canonical encodings, which differ if a serializer encrypts a field. The
+    whole field is left out, because parts such as a timestamp or an encryption key's name may differ only in
+    another process.
     """
     if raw == again:
         return raw
@@ -130,7 +140,10 @@ class Encoder:
         self.value = value
         self.name = name
         self.has_other_keys = False
-        """Whether keys that are not strings were written as strings. Only a declared type restores them."""
+        """Whether non-string dict keys were written as strings.
+
+        Only a type such as ``dict[int, str]`` restores them.
+        """
         self._max_bytes = max_bytes
         self._size = 0
         self._written: dict[int, tuple[Any, Any, bytes]] = {}
@@ -300,8 +313,9 @@ def _is_unknown_scalar(value: Any) -> bool:
 def _arranged(original: Any, dumped: Any, *, sort_keys: bool) -> Any:
     """Sorts the lists in ``dumped`` that were sets in *original*, and with ``sort_keys`` the dicts too.
 
-    Fields keep their order. pydantic turns all of these into dicts and lists, so the two values are traversed
-    side by side. Where a custom serializer has changed the shape, its output is left unchanged.
+    The fields of models and dataclasses keep their order. ``dumped`` has only dicts and lists, so *original*
+    is traversed alongside for the types. Where a custom serializer has changed the structure, its output is
+    left unchanged.
     """
     if isinstance(dumped, dict):
         children = _children(original)
@@ -324,7 +338,10 @@ def _arranged(original: Any, dumped: Any, *, sort_keys: bool) -> Any:
 
 
 def _common(original: Any, first: Any, second: Any) -> Any:
-    """Returns the parts in which two JSON forms of *original* agree, no deeper than *original* is nested."""
+    """Returns the parts that are equal in two encodings of *original*, for `stable_part`.
+
+    If a serializer writes a scalar as an object, that object is compared as a whole.
+    """
     if first == second or isinstance(original, Iterator):  # the first encoding has exhausted an iterator
         return first
     if isinstance(first, dict) and isinstance(second, dict):

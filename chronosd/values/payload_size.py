@@ -16,7 +16,7 @@ _SLACK = 2 * 1024 * 1024
 """How far a value may exceed its limit and still be serialised, so that the error can give its exact size."""
 
 _DEEPEST = MAX_DEPTH + 4
-"""The deepest nesting that orjson writes. Levels beyond `MAX_DEPTH` are for the objects around a value."""
+"""orjson's limit on nesting. `MAX_DEPTH` is lower, so that a value can still be embedded in other JSON."""
 
 _NUMBERS = frozenset((int, float, bool, type(None)))
 

@@ -15,7 +15,7 @@ from typing import Any
 _SCALARS: frozenset[type] = frozenset((int, float, str, bool, NoneType))
 
 _DEEPEST = 100
-"""The deepest nesting that a check accepts, which is well below the limit of pydantic's parser."""
+"""The deepest nesting of a value that `PlainType.has` accepts; well below the limit of pydantic's parser."""
 
 _EXACT_FLOATS = range(-(2**53), 2**53 + 1)
 
@@ -55,7 +55,7 @@ _containers.update({list: _JSON, dict: _JSON})
 
 
 def plain_type(hint: Any) -> PlainType | None:
-    """Returns a check without pydantic for an annotation of plain JSON types; None for other annotations."""
+    """Returns a fast type checker for an annotation such as ``list[int]``; None if pydantic is needed."""
     if hint is Any:
         return _JSON
     is_union = typing.get_origin(hint) in (typing.Union, UnionType)

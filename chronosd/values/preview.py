@@ -28,7 +28,7 @@ _LIMITS = ((MAX_BYTES, MAX_BYTES), (400, 20), (200, 10), (60, 3), (24, 1))
 Truncating only the preview's end would let the body of a mail hide the recipient.
 """
 _FIELDS_PER_ITEM = 4
-"""How many entries a nested dict keeps for each item that a list keeps, because its entries differ more."""
+"""A preview shows this many times more keys of a nested dict than list items, which tend to be alike."""
 _MASKED = 8 * MAX_BYTES
 """How many characters of a string are searched for passwords. A URL may extend beyond the shown part."""
 _LITERAL = 60
@@ -74,7 +74,7 @@ def _shortened(text: str, characters: int) -> str:
 
 
 def of_value(value: Any) -> str:
-    """Returns a preview of a value that resembles JSON without escapes, of at most `MAX_BYTES`.
+    """Formats a value as JSON-like text for display, without escapes, in at most `MAX_BYTES`.
 
     It reads only the parts that it shows.
     """

@@ -44,12 +44,12 @@ _warned: set[tuple[str, str, str]] = set()
 
 
 def encode_value(value: Any, name: str, max_bytes: int, likely_type: Any = Any) -> bytes:
-    """Encodes a value whose receiver chooses the type as JSON, and checks that it would arrive equal.
+    """Encodes a value as JSON for a receiver whose type is unknown, and checks that decoding restores it.
 
     Args:
         name: what errors call the value.
-        likely_type: an annotation that nothing enforces. It only permits keys that are not strings, and
-            keeps bytes apart from text.
+        likely_type: the type that the receiver probably uses. It matters only for non-string dict keys, and
+            for telling bytes from text.
 
     Raises:
         InvalidTask: it cannot be stored faithfully; the message has the path of the field and the reason.
@@ -86,15 +86,16 @@ def encode_as(declared: Any, value: Any, name: str, max_bytes: int, *, must_fit:
 def encode_exactly(
     declared: Any, value: Any, name: str, max_bytes: int, *, is_default: bool = False
 ) -> bytes:
-    """Encodes a function's argument as JSON, and checks strictly that it would arrive equal.
+    """Encodes a function's argument as JSON, and checks strictly that decoding restores it.
 
-    Unlike :func:`encode_as`, it rejects conversions such as ``"5"`` to an ``int``, and changes by a second
-    validation. Where no type is declared, it accepts only JSON values. A serializer's changes are accepted,
-    and a dropped field only causes a warning.
+    Unlike :func:`encode_as`, it rejects conversions such as ``"5"`` to an ``int``, and models that change
+    when they are validated again. Where no type is declared, it accepts only JSON values. A serializer's
+    changes are accepted, and a dropped field only causes a warning.
 
     Args:
-        is_default: the value is the parameter's default. Lazy strings, a serializer's changes and dropped
-            fields are then rejected too, because the worker can use its own default instead.
+        is_default: the value is the parameter's default. Django's lazy strings, a serializer's changes and
+            dropped fields are then rejected too. The caller omits a rejected default, and the worker uses its
+            own.
     """
     check_size(value, name, max_bytes)
     if is_default and any(is_lazy_text(part) for _, part in walk(value, name)):
@@ -120,7 +121,7 @@ def encode_unchecked(value: Any) -> bytes:
 def _encode_for(declared: Any, value: Any, name: str, max_bytes: int) -> tuple[Encoder, bytes]:
     """Encodes a value for a declared type, and returns the encoder and the JSON.
 
-    All bytes are written as base64 if the value arrives equal only then, as under ``str | bytes``.
+    All bytes are written as base64 if some would otherwise be decoded as text, as with ``str | bytes``.
     """
     encoder = Encoder(value, name, max_bytes)
     raw = encoder.encode()
@@ -193,9 +194,10 @@ def _check(encoder: Encoder, part: Any, raw: bytes, declared: Any, *, must_fit: 
 def _report_differences(
     encoder: Encoder, part: Any, declared: Any, found: Iterable[Difference], least_fault: Severity
 ) -> None:
-    """Raises ValueChanged for the first difference that is at least as severe as ``least_fault``.
+    """Reports the differences between a value and its decoded copy.
 
-    If there is none, it warns of the most severe difference that is not intended.
+    Raises ValueChanged for the first one of severity ``least_fault`` or higher. Otherwise it warns of the
+    most severe one, ignoring `Severity.INTENDED`.
     """
     worst = None
     for difference in found:
@@ -234,7 +236,10 @@ def _path(encoder: Encoder, part: Any) -> str:
 
 
 def _is_for_another_reader(value: Any) -> bool:
-    """Whether a value contains a model that cannot read its own JSON, which may be meant for a Go struct."""
+    """Whether a value contains a model that fails to validate its own JSON.
+
+    Such a model may be meant for another receiver, such as a handler written in Go.
+    """
     for _, part in walk(value, "args"):
         if hasattr(type(part), "__pydantic_validator__") and (read := reader_of(type(part))):
             try:

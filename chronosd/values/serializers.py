@@ -24,7 +24,7 @@ def field_hints(owner: Any) -> dict[str, Any]:
 
 @lru_cache(maxsize=4096)
 def has_serializer(owner: Any, name: str) -> bool:
-    """Whether the application's own code writes a field, which may change its value on purpose."""
+    """Whether the application has a custom serializer for the field ``name`` of the class ``owner``."""
     if decorators := getattr(owner, "__pydantic_decorators__", None):
         config = getattr(owner, "model_config", None) or getattr(owner, "__pydantic_config__", {})
         if decorators.model_serializers or config.get("json_encoders"):
@@ -63,10 +63,13 @@ def ignored_serializers(hint: Any, path: str, seen: set[type]) -> Iterator[str]:
 def serialized_fields(
     hints: list[Any], seen: set[tuple[type, bool]], in_model: bool = False
 ) -> Iterator[str]:
-    """Yields the fields in these annotations whose serializers do run, such as ``Account.iban``.
+    """Yields the fields in these annotations that have an effective serializer, such as ``Account.iban``.
+
+    Serializers run only within a pydantic model or pydantic dataclass.
 
     Args:
         seen: the classes that were already searched, each with whether its serializers run.
+        in_model: whether the annotations are within such a class.
     """
     for part in _parts(hints, set()):
         owner = typing.get_origin(part) or part
@@ -108,7 +111,8 @@ def _has_plain_fields(owner: Any) -> bool:
 def _has_serializer_method(owner: type) -> bool:
     """Whether a class has a method with pydantic's ``field_serializer`` or ``model_serializer``.
 
-    Older versions of pydantic move the method's mark to its class when they build the schema.
+    It checks the class too, because older versions of pydantic move the decorator's data from the method to
+    the class.
     """
     decorators = getattr(owner, "__pydantic_decorators__", None)
     if decorators and (decorators.field_serializers or decorators.model_serializers):
