@@ -61,10 +61,10 @@ class Sink:
     """Writes whole lines to one descriptor; drops and counts those that cannot be written at once.
 
     Args:
-        wait_every_s: set for a developer's terminal, which a burst of tasks fills faster than it scrolls. The
-            sink then accepts longer lines, and waits for room: at most a second per line, and at most a
-            second per this interval. After a wait has timed out, it does not wait again until a line has been
-            written whole.
+        wait_every_s: unless None, the sink waits for room: at most a second per line, and a second in each
+            period of this length. It also accepts longer lines. This suits a developer's terminal, which a
+            burst of tasks fills faster than it scrolls. After a timeout, the sink does not wait again until a
+            whole line has been written.
     """
 
     def __init__(

@@ -27,7 +27,7 @@ from chronosd.tracebacks import fold_libraries
 from chronosd.wording import counted, escaped
 
 EDIT_VARIABLE = "_CHRONOSD_EDIT"
-"""The path of a file in which the watcher notes the latest edit. Set only on a terminal."""
+"""The environment variable that names the file where ``run --reload`` on a terminal notes each edit."""
 
 Fields = dict[str, Any]
 
@@ -239,7 +239,10 @@ _SENTENCES: Mapping[str, Callable[[Fields], str]] = {
 
 
 def _edit(*, clear: bool = False) -> str:
-    """Returns the name of the edited file that no line has reported yet; empty if there is none."""
+    """Returns the file whose edit ``run --reload`` has detected; empty if the log has already named it.
+
+    ``clear`` marks the edit as logged.
+    """
     with suppress(KeyError, OSError):
         record = Path(os.environ[EDIT_VARIABLE])
         name = os.fsdecode(record.read_bytes())
@@ -250,7 +253,7 @@ def _edit(*, clear: bool = False) -> str:
 
 
 def edited() -> str:
-    """Returns a prefix such as ``tasks.py changed: `` once after each edit, and otherwise an empty string."""
+    """Returns a log prefix such as ``tasks.py changed: `` once per edit in ``run --reload``; else empty."""
     return f"{edit} changed: " if (edit := _edit(clear=True)) else ""
 
 
