@@ -80,7 +80,8 @@ class StoppedTask(NamedTuple):
 class Mark(StrEnum):
     """The reply to a run that tries to set its task's start mark; see lua/mark_started.lua.
 
-    If an earlier run was stopped, as at its time limit, the reply may be a `Stop`.
+    If an earlier run was stopped, as at its time limit, the script may reply with that run's `Stop` instead
+    of a `Mark`.
     """
 
     MARKED = "marked"
@@ -92,7 +93,7 @@ class Mark(StrEnum):
     ALREADY_STARTED = "repeated"
     """An earlier run was lost after its start, and the task must not start twice."""
     ALREADY_ENDED = "ended"
-    """An earlier run has finished the task despite losing its lease, so this run has nothing to do."""
+    """The start mark was not set, because an earlier run has finished the task after losing its lease."""
 
 
 _MARKS = {mark.value: mark for mark in Mark}
@@ -103,7 +104,10 @@ class Start(NamedTuple):
 
     mark: Mark | Stop
     detail: str
-    """The time limit in seconds if an earlier run timed out, its exception if it exited; otherwise empty."""
+    """If ``mark`` is a `Stop`, its detail: the time limit in seconds, or an exception such as SystemExit.
+
+    Other marks have no detail.
+    """
     is_revoked: bool
     revocation_error: BrokerError | None = None
     """The error that prevented checking whether Celery has revoked the task; None if the check succeeded.
@@ -129,9 +133,10 @@ def mark_started(queue: QueueKeys, task_id: str, entry: bytes, *, is_once: bool)
 
 
 def claim_end(queue: QueueKeys, task_id: str, entry: bytes) -> Command[bool]:
-    """Claims the right to store the outcome of the run with ``entry``, even after a lost lease.
+    """Claims the right to store a run's outcome, even if the run has lost its lease.
 
-    False if a later run has told Celery that the task was lost. After a claim, no run does so.
+    The result is False if a later run has already told Celery that the task was lost. A successful claim
+    prevents such a report.
     """
     return call("claim_end", (queue.task(task_id),), [entry], bool)
 
@@ -139,8 +144,8 @@ def claim_end(queue: QueueKeys, task_id: str, entry: bytes) -> Command[bool]:
 def pass_to_reporter(queue: QueueKeys, task: StoppedTask, reporter: str) -> Command[str]:
     """Records why a task was stopped, and passes its entry to the consumer ``reporter``, if one is given.
 
-    The result is the task's id. It is empty if ``task.consumer`` no longer owns the entry, or the run has not
-    set the start mark.
+    The result is the task's id. If ``task.consumer`` no longer owns the entry, or the run has not set the
+    start mark, nothing changes and the result is empty.
     """
     mark = f"{task.stop} {task.detail}".rstrip()
     args = [GROUP, queue.task_prefix, task.entry, task.consumer, reporter, mark, task.stack]
@@ -220,9 +225,9 @@ def extend_revocation(namespace: Namespace, id_: str, due_at: float) -> Command[
 
 
 def extend_revocations(queues: Sequence[QueueKeys], task_ids: Mapping[str, Sequence[str]]) -> Operation[None]:
-    """Keeps the ids of scheduled and retried tasks revoked until well after the tasks are due.
+    """Extends the revocations of delayed tasks, which could otherwise expire before the tasks are due.
 
-    ``task_ids`` maps each revoked Celery id to the task ids that it may be stored under. Raises BrokerError.
+    ``task_ids`` maps each revoked Celery id to the ids that its tasks may have. Raises BrokerError.
     """
     lookups = [
         (id_, queue, state) for queue in queues for state in WAITING_SETS for id_ in task_ids if task_ids[id_]
@@ -249,7 +254,7 @@ def find_running(
 ) -> Operation[list[RunningTask]]:
     """Finds the tasks that Celery has revoked, but that are already running: their runs have a start mark.
 
-    ``task_ids`` maps each revoked Celery id to the task ids that it may be stored under, such as ``ID+1``.
+    ``task_ids`` maps each revoked Celery id to the ids that its tasks may have in Redis.
     """
     lookups = [(id_, queue, task_id) for queue in queues for id_ in task_ids for task_id in task_ids[id_]]
     fields = Field.STATE, Field.SID, Field.STARTED_BY

@@ -18,7 +18,7 @@ from chronosd.compat import crash_evidence
 from chronosd.wording import shortened
 
 MAX_ATTEMPTS = 10
-"""The maximum number of attempts in a task's history; ``parts/write.lua`` enforces it."""
+"""How many of its newest attempts a task's hash lists; ``parts/write.lua`` enforces this limit."""
 _MAX_ERROR = 500
 
 AttemptOutcome = Literal["succeeded", "failed", "postponed", "cancelled", "crashed", "interrupted"]

@@ -38,7 +38,8 @@ EndCommand = tuple[Command[Any], list[bytes]]
 _ORDER = (Requeued, Retained, Retried, Archived, Discarded, Undecodable)
 """The order in which the commands for each type of transition are sent.
 
-Requeues precede retries, so that a task that has crashed runs again after the tasks that have not.
+After a worker's death, the suspected tasks are retried, and the others are requeued. Requeues come first, so
+that the suspects run last.
 """
 
 
@@ -50,7 +51,7 @@ class Completions:
     dead_letters: DeadLetters | None = None
     """The builder of the ``on_dead_letter`` tasks that follow transitions; None if there are none."""
     fetched: bool = True
-    """Whether the runs began with a fetch, so that each task's hash must still name the run's entry.
+    """Whether `fetch` delivered the runs, and so wrote each run's entry into its task's hash.
 
     It is False for other deliveries, such as to a chronos-go server.
     """

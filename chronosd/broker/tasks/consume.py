@@ -28,8 +28,8 @@ class FlowFacts(NamedTuple):
     expires_at: int = 0
     """When the task expires, in Unix milliseconds by the server's clock; 0 for never.
 
-    1 means that the task had already expired when it was delivered. It then has not counted towards a rate
-    limit, and holds no slot unless its key is ordered.
+    1 means that the task had expired before its delivery. Such a task does not count towards a rate limit. It
+    takes a key slot only if its key is ordered.
     """
     slot: bytes = b""
     """The task's key slot, which the first fetch after the task's end releases; empty for none."""
@@ -78,7 +78,7 @@ class Delivery:
 
     tasks: list[Fetched]
     gone: list[str]
-    """The ids whose entries were dropped, because the task was deleted or is in another location."""
+    """The ids of the tasks whose entries the fetch has dropped, because the tasks were deleted or moved."""
     is_withheld: bool = False
     """Whether the fetch left ready tasks for the other workers, to balance their loads."""
     has_more: bool = False
@@ -103,9 +103,9 @@ def create_group(queue: QueueKeys) -> Command[bool]:
 
 
 def id_and_message(task_id: bytes | None, msg: Any) -> tuple[str, Any]:
-    """Returns a task's decoded id and its message.
+    """Decodes the task id of a stream entry, and returns the pair (id, ``msg``).
 
-    If the id is missing or is not UTF-8, returns an empty id and the entry's content instead.
+    If the id is missing or is not UTF-8, the pair is an empty id and the raw content of the stream entry.
     """
     if not task_id:
         return "", msg
@@ -182,10 +182,11 @@ def fetch(
     Args:
         delivered: entries that the consumer already owns, such as those of a blocking read. Their tasks are
             returned too.
-        siblings: for each other available worker, how many more tasks it holds than this worker. The fetch
-            delivers only this worker's fair share.
-        limit: the queue's own limits. Limits per key or kind are stored in Redis.
-        needs_key_limits: deliver nothing new while no limits per key or kind are stored.
+        siblings: each other worker's load minus this worker's load. The fetch leaves those workers their fair
+            share.
+        limit: the ``max_in_flight`` and ``rate_limit`` of the queue as a whole.
+        needs_key_limits: the queue is configured with limits per key or kind. The script reads those from
+            Redis, so it delivers new tasks only once they are stored.
         ended: the key slots (`FlowFacts.slot`) to release, because their tasks have been acknowledged.
     """
     args = [GROUP, consumer, count, queue.task_prefix, BATCH_BYTES, " ".join(map(str, siblings))]
@@ -231,21 +232,19 @@ def block(queues: Sequence[QueueKeys], consumer: str, block_ms: int) -> Command[
 
 @dataclass(frozen=True, slots=True)
 class Arrivals:
-    """The tasks that a blocking read has delivered, as ``arrivals.lua`` read them right afterwards."""
+    """The reply of `arrivals`: the tasks for a blocking read, which itself returns no messages."""
 
     at_ms: int
     """When the script ran, in Unix milliseconds by the server's clock."""
     deliveries: dict[int, Delivery]
-    """The delivery from each queue, keyed by the queue's index in the request; at most one entry each."""
+    """The task that has arrived from each queue, if any, keyed by the queue's index in the request."""
 
 
 def arrivals(queues: Sequence[QueueKeys], consumer: str, seen: Sequence[bytes]) -> Command[Arrivals]:
-    """Reads the tasks whose entries a blocking read (:func:`block`) has just claimed, and marks them active.
+    """Reads the tasks whose entries a blocking read (:func:`block`) has delivered, and makes them active.
 
-    It is sent in the same pipeline as the blocking read, which saves a round trip.
-
-    Args:
-        seen: for each queue, the newest entry that the worker already knows; empty for none.
+    It is pipelined behind that read, so it has to find the entries itself. ``seen`` has each queue's newest
+    entry that the worker already knows (empty for none); any later entry of the consumer is new.
     """
     keys = tuple(key for queue in queues for key in (queue.stream, *queue.sets))
     args: list[Any] = [GROUP, consumer, BATCH_BYTES]

@@ -60,7 +60,7 @@ Longer arguments are left out; the archived task still has them.
 """
 
 TOO_LONG = "the results of its group exceed 32 MiB in total: store the data elsewhere and return its keys"
-"""The error of a group's callback whose results are too long; lua/parts/follow.lua has the same text."""
+"""The error of a group's callback if the members' results are too long; as in lua/parts/follow.lua."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class DeadLetters:
     ``unique`` has no effect, because no two of these tasks have equal arguments.
     """
     also: tuple[str, ...] = ()
-    """The `OPTIONAL_REASONS` that are configured to enqueue an ``on_dead_letter`` task, as failures do."""
+    """Which of ``cancelled`` and ``expired`` the ``on_dead_letter`` setting reports, besides failures."""
 
     @classmethod
     def of(cls, config: Config, declared: Declared | None = None) -> DeadLetters | None:
@@ -88,7 +88,7 @@ class DeadLetters:
 
     @classmethod
     def following_in(cls, namespace: Namespace, given: DeadLetterConfig | None) -> DeadLetters | None:
-        """Creates an instance for a namespace from an ``on_dead_letter`` setting; None if it is not set."""
+        """Creates the builder of ``on_dead_letter`` tasks from that setting; None if it is not set."""
         if given is None:
             return None
         also = tuple(reason for reason in OPTIONAL_REASONS if getattr(given, reason))
@@ -97,7 +97,8 @@ class DeadLetters:
     def after(self, transitions: Sequence[Transition], queue: QueueKeys) -> list[Transition]:
         """Returns the transitions, adding an ``on_dead_letter`` task to each that may cause a dead letter.
 
-        For example, a retry enqueues it only if the retried task is cancelled or expires.
+        The script enqueues the added task only if the original task really ends, as when a task expires
+        instead of being retried.
         """
         made: dict[str, Sequence[NextTask]] = {}  # caches the task for each group's callback
         followed: list[Transition] = []
@@ -166,7 +167,8 @@ class DeadLetters:
     ) -> Sequence[NextTask]:
         """Returns a sequence with the ``on_dead_letter`` task for a cancelled or expired task.
 
-        It is empty unless ``reason`` is configured. ``message`` is decoded, encoded, or only a length.
+        The sequence is empty unless the ``on_dead_letter`` setting asks for such reports. If ``message`` was
+        too long to read, pass its length.
         """
         if reason not in self.also:
             return ()

@@ -51,10 +51,10 @@ SPIN_ADVICE = (
 OVERRAN_AT_CPU_LIMIT = f"{OVERRAN}; {SPIN_ADVICE}"
 
 MAX_REQUEUES = 3
-"""The number of worker deaths after which a task is suspected, although none was charged to it.
+"""The number of worker deaths after which a requeued task is suspected of causing them.
 
-A task can crash workers outside its handler, or before Redis has recorded its start. See `due_action` and
-`is_suspect`.
+A task can crash workers outside its handler, or before Redis has recorded its start. A suspect may be
+charged: see `due_action` and `is_suspect`.
 """
 
 
@@ -73,7 +73,10 @@ class Action(Enum):
     REQUEUE_UNSTARTED = "unstarted"
     """Requeues the task uncharged, because it had not started, as far as is known."""
     REQUEUE_UNCOUNTED = "restore"
-    """Requeues the task without counting towards `MAX_REQUEUES`, because the worker's death is explained."""
+    """Requeues the task without counting towards `MAX_REQUEUES`.
+
+    Another task or the supervisor has ended the worker.
+    """
     CANCEL = "cancel"
     """Ends the task without another attempt, because its run was cancelled."""
 
@@ -93,7 +96,10 @@ class PendingEntry(NamedTuple):
     free_starts: bytes | None
     requeues: bytes | None
     cancel: bytes | None = None
-    """The entry id of the cancelled run; None if there is none, or the task must run again to clean up."""
+    """The task's hash field ``cancel``, which equals ``entry`` if this run was cancelled.
+
+    It is None if the task was not cancelled, or still has to clean up.
+    """
     trace: bytes | None = None
     """The task's W3C ``traceparent``; None if it has none."""
 
@@ -108,7 +114,7 @@ class Death:
     at: float = field(default_factory=time.time)
     """When the worker's death was recorded, in Unix seconds."""
     stack: str = ""
-    """The stack trace of the tasks that caused the death."""
+    """The stack trace to store with each task that is blamed for the worker's death."""
     culprits: Mapping[tuple[str, str], str] = field(default_factory=dict)
     """The error of each task that caused the death, keyed by queue name and entry.
 
@@ -117,7 +123,10 @@ class Death:
     ran_s: Mapping[tuple[str, str], float] = field(default_factory=dict)
     """How many seconds each running task had run, keyed by queue name and entry."""
     senders: frozenset[tuple[str, str]] = frozenset()
-    """The queue and entry of each task that has only sent a Celery message, which counts as no attempt."""
+    """The queue and entry of each finished task whose only job was to send a message to Celery.
+
+    Such a run does not count as an attempt.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +137,7 @@ class Policy:
     backoff: Callable[[str, int], float]
     """Returns the seconds until a task's next attempt, given its kind and the number of retries used."""
     dead_letters: DeadLetters | None = None
-    """The builder of the ``on_dead_letter`` tasks that follow transitions; None if there are none."""
+    """Builds the ``on_dead_letter`` task for a task that is archived; None if that setting is not set."""
     final_timeouts: frozenset[str] = frozenset()
     """The kinds that are not retried after a timeout, because their ``retry_on`` omits TimeoutError."""
     history: HistoryConfig | None = None
@@ -136,10 +145,10 @@ class Policy:
 
 
 How = Literal["succeeded", "sent", "crashed", "archived", "discarded", "cancelled", "requeued", "dropped"]
-"""What settling has done with a dead worker's task.
+"""What became of a dead worker's task when it was settled.
 
-A ``crashed`` task runs again. ``requeued``, ``dropped`` (it was deleted) and ``sent`` (it only sent a Celery
-message) count as no attempt.
+A ``crashed`` task is retried, a ``discarded`` task is deleted, and a ``dropped`` task was already gone.
+``sent`` is for `Death.senders`. ``requeued``, ``dropped`` and ``sent`` count as no attempt.
 """
 
 
@@ -155,8 +164,10 @@ class RecoveryDecision(NamedTuple):
 def due_action(row: PendingEntry, action: Action) -> Action:
     """Returns the action to apply to a dead worker's entry: ``action``, with two exceptions.
 
-    A cancelled run gets `Action.CANCEL`, unless it has succeeded. A task that has been requeued suspiciously
-    often gets `Action.CHARGE`, provided that it had run, or that its message is huge or invalid.
+    A cancelled run gets `Action.CANCEL`, unless it has succeeded.
+
+    After `MAX_REQUEUES` unexplained worker deaths, a task is charged instead of requeued. An unstarted task
+    is charged only if its message is huge or invalid.
     """
     if row.cancel == row.entry and action is not Action.COMPLETE:
         return Action.CANCEL
@@ -177,7 +188,10 @@ def is_suspect(requeues: int) -> bool:
 
 
 def _is_hard_to_read(row: PendingEntry) -> bool:
-    """Whether the message may exhaust a worker's memory, or is invalid. Invalid messages stall chronos-go."""
+    """Whether merely reading a task's message may stop a worker.
+
+    A huge message can exhaust its memory, and an invalid message stalls chronos-go.
+    """
     if isinstance(row.msg, int):
         return row.msg > BATCH_BYTES
     try:
@@ -270,9 +284,9 @@ def attempt_number(row: PendingEntry, message: Message) -> int:
 
 
 def _interrupted(queue: QueueKeys, row: PendingEntry, death: Death) -> bytes:
-    """Returns the attempt record for an uncharged task that was running when its worker died.
+    """Returns the JSON that lists an interrupted, uncharged run among its task's attempts.
 
-    It is empty if the task was not running, or its message cannot be decoded.
+    It is empty if the task was not running when its worker died, or its message cannot be decoded.
     """
     if (queue.name, text(row.entry)) not in death.ran_s:
         return b""

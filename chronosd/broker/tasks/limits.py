@@ -72,10 +72,10 @@ def count_startable(queue: QueueKeys, limit: Limit, *, only_if_behind: bool = Fa
 
 
 def count_startable_by_keys(queue: QueueKeys) -> Command[int | None]:
-    """Counts the pending tasks that the limits and pauses of their keys or kinds allow to start now.
+    """Counts the pending tasks that may start now, given the limits and pauses of their keys or kinds.
 
-    The result is None if the queue has no such limits. A key's tasks are not counted if they already start as
-    fast as its rate limit allows.
+    The result is None if the queue has neither such limits nor pauses. The count omits keys that already use
+    their full rate limit.
     """
     words = [GROUP, queue.task_prefix, round(BURST_S * 1e6)]
     return call("count_startable_by_keys", (queue.stream, queue.flow), words, lambda count: count)

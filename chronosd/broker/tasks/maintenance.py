@@ -25,7 +25,7 @@ A round trip's quota of tasks is divided among the sets, so more sets would leav
 
 @dataclass(frozen=True, slots=True)
 class Forwarded:
-    """The result of one call of ``forward.lua``."""
+    """The result of moving due tasks to a queue's stream: how many were moved, and when the next is due."""
 
     moved: int
     dropped: int
@@ -107,16 +107,16 @@ class Trimmed:
     over: int
     """The number of tasks that were deleted early, because the set had more than ``keep`` tasks."""
     aged_members: tuple[str, ...] = ()
-    """The ids of dead letters that are too old, but were kept because they may be members of groups.
+    """The ids of old dead letters that the caller must delete, because their groups may have to end too.
 
     See ``admin.actions.trim_members``.
     """
     over_members: tuple[str, ...] = ()
-    """The ids of dead letters that exceed ``keep``, but were kept because they may be members of groups."""
+    """The ids of surplus dead letters that the caller must delete, as their groups may end too."""
     is_partial: bool = False
-    """Whether too many completed tasks remain, because the oldest are found by sampling.
+    """Whether another call should delete more completed tasks to reach their maximum number.
 
-    Another call then deletes more.
+    The oldest tasks are found by sampling, and this call's sample had too few.
     """
 
 
@@ -129,11 +129,12 @@ def count_trimmable(queue: QueueKeys, state: State, age_s: float | None, keep: i
 def trim(
     queue: QueueKeys, state: State, age_s: float | None, keep: int, limit: int = BATCH
 ) -> Command[Trimmed]:
-    """Deletes up to ``limit`` archived or completed tasks.
+    """Deletes up to ``limit`` archived or completed tasks: first the old ones, then any surplus.
 
-    It first deletes the tasks whose score is more than ``age_s`` seconds in the past (pass 0 for completed
-    tasks, which are scored by expiry), then the oldest tasks beyond ``keep`` (0: no limit). The oldest
-    completed tasks are found by sampling.
+    Args:
+        age_s: how long archived tasks are kept; None for no limit. Pass 0 for completed tasks, which have
+            their own retention.
+        keep: how many of the newest tasks may remain; 0 for no limit. Completed tasks are chosen by sampling.
     """
     age: Any = "" if age_s is None else round(age_s * 1000)
     args = [queue.task_prefix, int(state), age, keep, limit]
@@ -163,7 +164,7 @@ class Weight(NamedTuple):
 
     tasks: int
     size: int
-    """The estimated bytes that the counted tasks use in Redis. The estimate tends to be too low."""
+    """The estimated bytes that all of the queue's tasks in this state use. The estimate tends to be low."""
 
 
 def weigh_set(queue: QueueKeys, state: State, samples: int) -> Command[Weight]:

@@ -11,9 +11,10 @@ from chronosd.config.schema import JanitorConfig
 
 
 class NextWork(NamedTuple):
-    """When a queue next has work for a daemon; valid until one of the queue's Redis keys is written.
+    """The time until a daemon next has work in a queue, and a few facts about the queue.
 
-    If ``in_s`` is 0, the script may have returned early, leaving the other fields False or empty.
+    All are valid until one of the queue's Redis keys is written. If ``in_s`` is 0, the facts may not have
+    been read, and are then False or empty.
     """
 
     in_s: float

@@ -27,7 +27,10 @@ PAUSE_S: Final = 0.05
 """The pause before resending a command that the server has rejected temporarily."""
 
 _BRIEF_S: Final = 0.5
-"""The timeout below which an attempt to send commands may time out even on a healthy server."""
+"""A resend with a shorter timeout than this may time out even on a healthy server.
+
+The error of the previous send is then reported instead.
+"""
 
 _callers: list[str] = []  # the callers without a call in progress; pop and append are atomic
 # The process that owns `_callers`. The pid is compared because not every forking server runs Python's fork
@@ -65,8 +68,8 @@ def take_caller() -> str:
 def release_callers(commands: Iterable[Command[Any]]) -> None:
     """Lets later calls reuse the receipt keys of these commands.
 
-    Use it only for commands that were sent once and have their reply. A later call overwrites the receipt, so
-    a copy that is still in transit would be executed again.
+    Use it only for commands that were answered without a resend. A resent command may have a duplicate still
+    on its way, which would take effect again once its receipt is overwritten.
     """
     for command in commands:
         if command.caller:
@@ -144,7 +147,8 @@ def resend_until_answered(
 def _latest(earlier: Any, answer: Any, timeout_s: float) -> Any:
     """Returns the result to keep for a resent command: normally the new ``answer``.
 
-    If the resend merely ran out of time (``timeout_s``), the ``earlier`` error says more and is kept.
+    The ``earlier`` error says more, and is kept, if the resend has timed out and either had very little time
+    (``timeout_s``) or followed an unconfirmed write.
     """
     is_unconfirmed = earlier is not None and str(earlier).startswith(NOT_CONFIRMED)
     if is_unconfirmed and isinstance(answer, BrokerRefused):  # the task is stored nevertheless

@@ -16,7 +16,7 @@ from chronosd.broker.keys import QueueKeys
 from chronosd.broker.tasks.enqueue import EnqueueReply, NewTask, long_form, replies_of
 
 RECEIPT_S: Final = 7 * 86_400
-"""The TTL of the receipt for a task from an outbox table, until the task's row is deleted from that table."""
+"""The initial TTL of an outbox row's receipt. The TTL is shortened once the row is deleted."""
 
 LAST_RECEIPT_S: Final = 600
 """How long a task's receipt is kept after the task's row was deleted from the outbox table.

@@ -56,9 +56,10 @@ def recover(
 
     Args:
         cursor: where to continue in the pending entries list.
-        own: the entries that this host's workers hold, mapped to their consumers. Those workers are alive,
-            although an outage can make their leases look expired, so they get their entries back.
-        latest_at: a Unix time. If the server's clock is later, it has jumped, and nothing is taken over.
+        own: the entries that this host's workers hold, mapped to their consumers. An outage can let their
+            leases expire too. If they are claimed, they are returned to their workers.
+        latest_at: the latest Unix time that the caller expects on the server's clock. A later time means that
+            the clock has jumped, and nothing is taken over.
 
     Raises:
         BrokerError: the old cursor stays valid.

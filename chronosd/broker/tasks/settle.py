@@ -36,7 +36,7 @@ from chronosd.values.opaque import has_opaque
 
 
 class Ended(NamedTuple):
-    """An attempt that has ended by the settlement of a dead worker, for the log and the counters."""
+    """An attempt of a dead worker, and how it was settled; for the log and the counters."""
 
     queue: str
     entry: str

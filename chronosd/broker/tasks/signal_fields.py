@@ -23,9 +23,9 @@ from chronosd.broker.tasks.steps import RACE_MARK, SIGNAL_MARK
 NO_VALUE: Final = b"null"
 
 _RECEIPT_MARK: Final = b"\r"
-"""The byte that distinguishes a stored `SignalResult` from a step result that is a plain list.
+"""The byte that marks a step's stored result as an array of signal name, position and result.
 
-`SIGNAL_MARK` or `RACE_MARK` follows it.
+A handler's own result may be such an array too.
 """
 
 _RECEIPT = re.compile(
@@ -41,23 +41,29 @@ class SignalValue(NamedTuple):
     raw: bytes | None
     """The value as JSON; None if it has not arrived yet."""
     arrived_at: float | None = None
-    """When the value arrived, in Unix seconds by the server's clock.
+    """When the value reached Redis, in Unix seconds by the server's clock.
 
-    It is None if the value has not arrived, or release 0.4 has sent it.
+    It is None if there is no value yet, or if chronosd 0.4 has sent it.
     """
     wait: str = ""
     """The name of the wait for which the console has sent the value; empty if any wait may take it."""
 
 
 class SignalResult(NamedTuple):
-    """The result of a step that has taken a signal's value, with the signal and the value's position."""
+    """The result of a step that has consumed a signal's value.
+
+    It also names the signal, and says which of its values was consumed.
+    """
 
     signal: str
     position: int
     result: bytes
 
     def encode(self) -> bytes:
-        """Encodes the result for the step's hash field. The caller appends `SIGNAL_MARK` or `RACE_MARK`."""
+        """Encodes a step's result together with the signal value's name and position, for the task's hash.
+
+        The caller appends the suffix for the type of wait.
+        """
         return b"[%b,%d,%b]%b" % (orjson.dumps(self.signal), self.position, self.result, _RECEIPT_MARK)
 
     @classmethod

@@ -20,14 +20,17 @@ from chronosd.errors import MessageError
 from chronosd.task import State
 
 _LONG_S = 86_400
-"""How long a task must have been in the stream before it is checked for a group that might expire.
+"""How long a task must be pending before a daemon extends the TTL of its workflow group, if it has one.
 
-A healthy queue has no entries that old.
+In a healthy queue, no task is pending that long.
 """
 
 
 class Waiting(NamedTuple):
-    """A page of the ids of queued tasks that may belong to groups, which must not expire meanwhile."""
+    """A page of the ids of queued tasks that may be members of workflow groups.
+
+    The caller keeps those groups from expiring before the tasks have run.
+    """
 
     ids: list[str]
     cursor: str
@@ -35,10 +38,10 @@ class Waiting(NamedTuple):
 
 
 def list_waiting(queue: QueueKeys, state: State, cursor: str, now: float) -> Command[Waiting]:
-    """Lists a page of the ids of tasks in one state that may be waiting members of groups.
+    """Lists a page of the tasks in one state whose workflow groups may expire before the tasks have run.
 
-    For PENDING, these are all tasks whose stream entries are at least a day old. For a sorted set, they are
-    the ids that look like those of members.
+    The ids are only candidates. For PENDING, they are all tasks that have been in the stream for at least a
+    day. For a sorted set, they are the ids that look like those of group members.
 
     Args:
         cursor: empty for the first page.
@@ -75,5 +78,5 @@ def hold_groups(queue: QueueKeys, ids: Sequence[str]) -> Operation[int]:
 
 
 def hold_group(hold: GroupWaits) -> Command[None]:
-    """Extends the time for which a group waits for its members, if the group is still open."""
+    """Extends the TTL of an unfinished group, so that it does not expire before its members have run."""
     return call("hold_group", (hold.queue.group(hold.group_id),), follow_words([hold]))
