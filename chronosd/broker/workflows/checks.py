@@ -22,12 +22,9 @@ class Claims(NamedTuple):
     """The reply of `claim_checks`: the workflow records that this daemon is now to check."""
 
     scores: dict[str, str]
-    """Each claimed workflow's id, mapped to its score in the set of checks.
-
-    `schedule_check` needs the score.
-    """
+    """A token for each workflow that this daemon is to check, keyed by id; pass it to `schedule_check`."""
     now: float
-    """When the daemon claimed these checks of workflow records, in Unix seconds by the server's clock."""
+    """When the daemon reserved the workflow records for checking, in Unix seconds by the server's clock."""
     scheduled: int
     """The total number of the queue's workflow records that have a check scheduled."""
 
@@ -48,7 +45,8 @@ def claim_checks(queue: QueueKeys, most: int) -> Command[Claims]:
 def schedule_check(queue: QueueKeys, root: str, at: float | None, claim: str = "") -> Command[None]:
     """Schedules the next check of the workflow record ``root``, no later than the Unix time ``at``.
 
-    0 means at once, and None schedules none. ``claim`` is the score from `claim_checks`, to end that claim.
+    0 means at once, and None schedules none. After a check, pass the token from `claim_checks` as ``claim``,
+    to end this daemon's reservation of the record.
     """
     return call("schedule_check", (queue.workflows,), [root, claim, "" if at is None else f"{at:.3f}"])
 

@@ -24,9 +24,9 @@ _PAGE: Final = 20  # each report repeats the callback, which may be long
 
 
 def report_failures(queue: QueueKeys) -> Operation[float | None]:
-    """Reports a page of a queue's failed members to their groups, which have ``allow_failures``.
+    """Reports a page of a queue's dead letters to the groups that allow their members to fail.
 
-    Returns 0 if more members may be left, and otherwise None. Raises BrokerError.
+    Returns the seconds until the next call: 0 if more may be left, or None if none are. Raises BrokerError.
     """
     ids = yield from send(
         redis_command("SRANDMEMBER", queue.failed, _PAGE, parse=lambda ids: [*map(text, ids)])
@@ -50,9 +50,9 @@ def report_failures(queue: QueueKeys) -> Operation[float | None]:
 
 
 def report_failure(queue: QueueKeys, task_id: str, report: MemberDone | None) -> Command[None]:
-    """Reports a failed member to its group, and removes it from the set of unreported failures.
+    """Tells a group that a member has failed, and removes the member from its queue's set ``failed``.
 
-    Nothing is reported without ``report``, or if the member is no longer archived.
+    If ``report`` is None, or the member is no longer archived, only the removal happens.
     """
     args = [task_id, *follow_words([report] if report else [])]
     return call("report_failure", (queue.failed, queue.task(task_id)), args)

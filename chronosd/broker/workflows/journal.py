@@ -19,21 +19,22 @@ from chronosd.broker.tasks.steps import Wait, note_field
 JOURNAL_NOTE: Final = note_field("journal")
 
 MAX_BYTES: Final = 32 * 1024
-"""The maximum bytes for the names of steps and waits in the note that shows operators a task's calls.
+"""The size limit for the list of steps and waits that a sleeping task stores for operators.
 
-Each sleep rewrites that note, and version 0.5 counts it towards its limit of 512 KiB for step errors.
+It is small because each sleep rewrites the list. A daemon of version 0.5 would also count the list towards
+its 512 KiB for step errors.
 """
 
 _CHILD_BYTES: Final = 40
-"""The bytes of `MAX_BYTES` that each listed call reserves for a child's id and JSON punctuation."""
+"""The bytes that a task's journal needs per step, besides its name: a child's id and punctuation."""
 
 _MAX_WAITS: Final = 20
 
 
 class Journal(NamedTuple):
-    """The record of a task's calls and waits that was stored, for operators, when the task last slept.
+    """A list of a task's steps and waits, for operators. The task stores it each time it sleeps.
 
-    It is empty if chronosd 0.5 or an earlier version stored that sleep.
+    It is empty if the task last slept under chronosd 0.5 or earlier.
     """
 
     calls: Mapping[str, str] = MappingProxyType({})
@@ -44,7 +45,7 @@ class Journal(NamedTuple):
     last: str = ""
     """The name of the last step or wait that the task called before its latest sleep."""
     since: float | None = None
-    """When the task first slept after its most recent step or wait (``last``), in Unix seconds."""
+    """Since when the task has been waiting at its latest step or wait, in Unix seconds; None if unknown."""
     waits: tuple[str, ...] = ()
     """The names of the task's unfinished waits, so that lua/read_waits.lua need not search for them.
 
@@ -62,13 +63,13 @@ class Journal(NamedTuple):
             return cls()
 
     def fields_after(self, calls: Sequence[str], waits: Mapping[str, Wait], now: float) -> dict[str, bytes]:
-        """Returns the hash fields that update the list of a task's steps and waits when the task sleeps.
+        """Returns the hash fields that update this journal of steps and waits as a task goes to sleep.
 
-        The list is for operators. The result is empty if nothing changes.
+        The result is empty if nothing changes.
 
         Args:
             calls: the names of the steps and waits that the attempt has called.
-            waits: the waits without a result, keyed by name. The task sleeps in the first of them.
+            waits: the unfinished waits, keyed by name. The wait that causes this sleep comes first.
         """
         if not calls:
             return {}
@@ -84,7 +85,7 @@ class Journal(NamedTuple):
     def waiting_since(self, names: Sequence[str]) -> float | None:
         """Returns since when the task has been sleeping in the waits ``names``, in Unix seconds.
 
-        The result is None if none of these waits was recorded, because an older chronosd has run the task
-        since.
+        Returns None if this journal lists none of them. That happens if an older chronosd, which keeps no
+        journal, has continued the task.
         """
         return self.since if any(name == self.last or name in self.calls for name in names) else None

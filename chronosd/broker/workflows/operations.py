@@ -28,10 +28,11 @@ from chronosd.wording import first_names
 def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None) -> Operation[Workflow]:
     """Returns the status of the workflow to which an id belongs. Raises TaskNotFound, BrokerError.
 
+    A workflow without a record is found by searching the queues, which can miss tasks in a long queue.
+
     Args:
-        scan: whether to scan all Redis keys if no workflow record is found, and a queue is too long to search
-            fully. By default, the scan is skipped only for a workflow that seems to have finished: it once
-            had a record, and no task was found.
+        scan: whether to scan all Redis keys in that case. None scans unless the workflow has probably
+            finished, because its record is gone and the search found nothing.
     """
     if record := (yield from find_record(namespace, checked_workflow_id(any_id))):
         reading = yield from read_record(namespace, record, is_brief=False)
@@ -50,8 +51,9 @@ def cancel_workflow(
 ) -> Operation[int]:
     """Cancels the unfinished tasks of the workflow to which an id belongs, and returns their number.
 
-    Dead letters are kept, and a finished workflow is unchanged. To catch a fast chain, each queue first gets
-    a key that blocks the workflow's later tasks. ``then`` is the caller's ``on_dead_letter`` setting, if any.
+    Dead letters are kept, and a finished workflow is unchanged. A fast chain could outrun the cancellation,
+    so the workflow's later tasks are first blocked in each queue. ``then`` builds the ``on_dead_letter``
+    tasks.
 
     Raises TaskNotFound, BrokerError; TaskActive, after all else is done, if a task could not be cancelled.
     """
@@ -78,7 +80,8 @@ def cancel_recorded(
 ) -> Operation[int]:
     """Cancels the unfinished tasks of the workflow with this record, and returns their number.
 
-    ``then`` is the caller's ``on_dead_letter`` setting, if any. See `cancel_workflow` for the errors.
+    ``force`` allows killing a worker to stop a task. ``then`` builds the ``on_dead_letter`` tasks. See
+    `cancel_workflow` for the errors.
     """
     if (yield from read_record(namespace, record, is_brief=True)).state in ("finished", "failed"):
         return 0
@@ -94,7 +97,7 @@ def cancel_recorded(
 
 
 def cancel_group(home: QueueKeys, group_id: str) -> Command[None]:
-    """Deletes an open group, so that its callback is never enqueued."""
+    """Ends an unfinished group, so that its callback never runs. The members' tasks are not deleted."""
     return call("cancel_group", (home.group(group_id), home.group_results(group_id)), [f"{group_id}:cb"])
 
 

@@ -19,10 +19,10 @@ _RERUN: Final = "rerun"
 
 
 def cancel_if_orphaned(namespace: Namespace, record: Record) -> Operation[bool]:
-    """Cancels a child workflow if its parent has left it behind, and returns whether the parent had.
+    """Cancels a child workflow if it is marked as orphaned, and returns whether it was marked.
 
-    A parent marks its children when it ends or restarts, and this function removes the mark. The child is
-    left to run if an operator has rerun one of its tasks after the marking.
+    A child is marked if its parent ends, or is rerun from the start, while waiting for it. This function
+    removes the mark. It lets the child continue if an operator has rerun one of the child's tasks since.
 
     Raises BrokerError; TaskActive if a task runs in chronos-go, in which case the mark stays.
     """

@@ -128,8 +128,8 @@ def read_results(
 ) -> Command[list[bytes | None]]:
     """Reads the results of tasks of the workflow ``root``, for as many of ``ids`` as fit into one reply.
 
-    ``noted`` has the ids whose results are kept in the workflow's hash; their items are the results in
-    base64. Any other item is the task's message, or None if the task is gone.
+    The reply is a list. For an id in ``noted``, it has the base64 copy of the result from the workflow's
+    hash. For any other id, it has the task's message, which contains the result, or None if the task is gone.
     """
     words = [word for task_id in ids for word in (task_id[36:], "1" if task_id in noted else "")]
     return call("read_results", (queue.workflow(root),), [queue.task_prefix, root, BATCH_BYTES, *words])
@@ -201,7 +201,7 @@ class _Reader:
                 yield count, partial(self._add_count, index, ids, left)
 
     def awaited_members(self) -> Iterator[_Read]:
-        """Yields the reads that ask each unfinished group if it waits for archived or deleted members."""
+        """Yields the commands that find the archived or deleted members that still block a group."""
         facts = self.facts
         for stage in self._record.stages:
             if stage.callback is None or stage.group_id not in facts.open_groups:

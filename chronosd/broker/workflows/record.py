@@ -20,11 +20,11 @@ from chronosd.broker.keys import check_name
 from chronosd.errors import MessageError
 
 CHILD_RETENTION_S: Final = 86_401
-"""The retention for a child workflow's last task, if the application has set none.
+"""The retention that a child workflow's last task gets by default, so that its result is stored.
 
-It makes every worker, even of chronos-go, store the result. The extra second distinguishes it from an
-application's own retention of one day: lua/parts/children.lua recognizes this value, and keeps only the
-result. A new message field would be unknown to chronos-go.
+A retention is used because chronos-go's workers honour it too, and would not know a new message field. The
+odd second tells this default from an application's retention of one day: lua/parts/children.lua recognizes
+the value, and keeps only the result.
 """
 
 _EMPTY: Final = "00000000-0000-8"
@@ -39,10 +39,10 @@ A task is an index into a list of kinds and queues. A chain is a list, and a gro
 
 
 def new_workflow_id(*, is_child: bool = False, spans_nodes: bool = False, is_empty: bool = False) -> str:
-    """Returns a new id for a workflow with a record: a random UUID of version 8.
+    """Returns a random UUID of version 8, as the id of a new workflow that has a record.
 
-    Its variant bits encode ``is_child`` and ``spans_nodes``, so that scripts know both without reading the
-    record. ``is_empty`` gives it the fixed prefix of a group without tasks.
+    The id shows, without a read of the record, whether the workflow is a child, uses several queues on a
+    cluster (``spans_nodes``), or is a group without tasks (``is_empty``).
     """
     random = str(uuid4())
     start = _EMPTY if is_empty else f"{random[:14]}8"
@@ -99,7 +99,7 @@ class Stage:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """The decoded record of a workflow: its queues, its tasks in stages, and its parent if it has one."""
+    """The decoded record of a workflow: its queues, its tasks in running order, and any parent."""
 
     id: str
     home: str
@@ -135,7 +135,7 @@ class Record:
 
     @classmethod
     def of_empty_group(cls, root: str) -> Self | None:
-        """Returns the implicit record of a group without tasks, given its id; None for any other id."""
+        """Returns a stand-in record if ``root`` has the id prefix of an empty group; otherwise None."""
         return cls(root, "", (), [Stage(())], True, 0.0) if root.startswith(_EMPTY) else None
 
     @property
@@ -149,16 +149,16 @@ class Record:
 
     @property
     def checked_in(self) -> str:
-        """The queue whose daemons check this workflow's record: its parent's queue, or else its home.
+        """The queue whose daemons check this workflow's record: its home or, for a child, its parent's queue.
 
-        The parent's queue is used because no chronosd daemon might serve the child's own queues.
+        A child's own queues may be served only by chronos-go, which checks no records.
         """
         return self.parent.queue if self.parent else self.home
 
     def up_to(self, task_id: str) -> Record | None:
-        """Returns the part of the workflow that ends with a task, including all tasks that it waits for.
+        """Returns a record with only the task ``task_id`` and the tasks that it has to wait for.
 
-        The result is None if there is no such task, and the whole record for the workflow's own id.
+        Returns None if there is no such task. Given the workflow's own id, it returns the whole record.
         """
         if task_id == self.id:
             return self

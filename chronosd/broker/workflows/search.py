@@ -44,16 +44,17 @@ _TRIES: Final = 3  # queues are read one after another, and a chain may move to 
 def find_workflow(queue: QueueKeys, root: str, links: int = 0, record: str = "+") -> Command[list[Any]]:
     """Searches one queue for the tasks, unfinished groups and follow-ups of the workflow ``root``.
 
-    ``links`` chain positions are looked up by id. ``record`` is the cursor of the follow-ups. See
-    lua/find_workflow.lua.
+    Args:
+        links: how many of the ids ``ROOT:0``, ``ROOT:1`` and so on to look up directly.
+        record: the id of the newest follow-up to read; see lua/find_workflow.lua.
     """
     return call("find_workflow", (queue.stream, *queue.sets), [queue.task_prefix, root, links, record])
 
 
 def scan_keys(namespace: Namespace, any_id: str) -> Operation[Search]:
-    """Finds a workflow's tasks by scanning all keys in Redis.
+    """Finds the tasks of the workflow to which an id belongs, by scanning all keys in Redis.
 
-    It then searches the queues, for tasks that were enqueued during the scan.
+    A scan can miss keys that are created meanwhile, so it ends with a quick search of the queues.
     """
     root, cursor, tasks = workflow_id(any_id), "0", {}
     pattern = f"{namespace.prefix}:{{*}}:t:{root}:*".replace("\\", "\\\\")
@@ -74,8 +75,8 @@ def search_queues(
 ) -> Operation[Search]:
     """Finds the tasks of a workflow that has no record, by searching all queues.
 
-    ``links`` is how many positions of a chain to look up by id, to find groups without a stored member.
-    ``scanned`` has the tasks that `scan_keys` has found.
+    ``links`` is how many of the ids ``ROOT:0``, ``ROOT:1`` and so on to try, to find groups that have no
+    stored member. ``scanned`` has the tasks that `scan_keys` has found.
     """
     for _ in range(_TRIES):
         search = Search(namespace, checked_workflow_id(any_id))

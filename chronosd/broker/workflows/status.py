@@ -15,7 +15,7 @@ LIVE = frozenset(state.label for state in State if state not in FINAL_SETS)
 SUCCEEDED = frozenset({"completed", "ended"})
 """The values of `WorkflowPart.state` for a task that has succeeded.
 
-`LIVE` has the values for a task that is pending, active, scheduled or awaiting a retry.
+A ``completed`` task is still stored, and an ``ended`` task was not retained.
 """
 
 _ID = re.compile(

@@ -28,9 +28,10 @@ class Facts:
     """The state of each of the workflow's stored tasks, keyed by task id."""
     errors: dict[str, str] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
-    """Why a task is missing, keyed by its id.
+    """What became of tasks that are no longer stored, keyed by task id.
 
-    The value is ``deleted``, ``discarded``, or ``result`` if only the task's result is kept.
+    The value is ``deleted``, ``discarded``, or ``result`` for a task that succeeded and left a copy of its
+    result.
     """
     open_groups: set[str] = field(default_factory=set)
     awaited: set[str] = field(default_factory=set)
@@ -41,29 +42,30 @@ class Facts:
     has_record: bool = True
     """Whether the workflow's record still exists; it may have expired or been flushed since it was found."""
     has_finished: bool = False
-    """Whether the workflow is a child whose last task has woken the parent.
+    """Whether the workflow's hash says that the workflow has succeeded, even if a task was rerun since.
 
-    It stays true even if an operator has rerun a task since.
+    Only a child that stays in its parent's queue and ends with a single task records this.
     """
     is_stopped: bool = False
     """Whether the whole workflow was cancelled."""
     has_follow_ups: bool = False
-    """Whether the workflow's queues hold follow-ups for other cluster nodes, so a task may be in transit."""
+    """Whether a missing task may still be on its way to another cluster node, as an undelivered follow-up."""
     arrived: set[str] = field(default_factory=set)
-    """The ids of the tasks that are known to be no longer in transit between the nodes of a cluster.
+    """On a cluster, the ids of the tasks that had already been delivered to their node when they were read.
 
-    Their arrival was recorded before their states were read.
+    If such a task is missing, it has ended, and is not merely still on its way.
     """
     counted: Counter[int] = field(default_factory=Counter)
-    """The number of unfinished tasks in each large group, keyed by its index in `Record.stages`.
+    """The number of unfinished tasks in each large group, keyed by the group's index in `Record.stages`.
 
-    Such tasks are counted instead of read, so `Reading` labels them as ended.
+    A brief status only counts these tasks. They are absent from ``states``, so `Reading` may mislabel them as
+    ended.
     """
     behind_counted: int = 0
-    """The number of tasks that are still to come in the member chains of large groups.
+    """How many tasks have yet to be enqueued in large groups whose members are chains.
 
-    They follow the tasks in ``counted``. `Reading` labels them as ended too, unless ``has_follow_ups`` is
-    set.
+    A brief status does not read such chains task by task. `Reading` may therefore mislabel these tasks as
+    ended, and subtracts this number from the progress.
     """
 
 
@@ -85,7 +87,7 @@ class Reading:
         """The state of each task, as in `WorkflowPart.state`, keyed by task id."""
         self.blocked_by: list[PlannedTask] = []
         self.lost: list[PlannedTask] = []
-        """The deleted or discarded tasks that keep the workflow from finishing."""
+        """The tasks that were deleted or failed with ``discard``, and so block the workflow."""
         self._seen = facts.states.keys() | facts.notes.keys() | facts.arrived
         self._label_stages()
 
@@ -194,10 +196,11 @@ class Reading:
         return "waiting" if unfinished else "pending"
 
     def _has_closed(self, stage: Stage, has_begun: bool, is_passed: bool) -> bool:
-        """Whether a group has stored its callback, and so no longer depends on its members.
+        """Whether a group is over: its callback is enqueued or archived, whatever its members do now.
 
         ``has_begun`` means that the workflow has reached the group, and ``is_passed`` that later tasks have
-        begun. A missing set of members proves nothing, as it may have expired.
+        begun. A group's set of members is deleted when the group is over, but can also expire, so its absence
+        is no proof.
         """
         if not stage.callback or not has_begun or stage.group_id in self.facts.open_groups:
             return False
@@ -217,9 +220,10 @@ class Reading:
                 self.lost.append(task)
 
     def _ends(self, index: int, has_closed: bool) -> set[str]:
-        """Returns the states on which the tasks after the stage ``index`` depend, such as ``{"waiting"}``.
+        """Returns the states of the last tasks in ``record.stages[index]``, for which later tasks wait.
 
-        It is empty if a group has stored its callback (``has_closed``).
+        An unfinished group counts as ``waiting`` or ``cancelled``. If the group is over (``has_closed``), the
+        set is empty.
         """
         stage = self.record.stages[index]
         if has_closed:

@@ -59,7 +59,10 @@ class FoundWorkflow:
         )
 
     def status(self) -> Workflow:
-        """Derives the workflow's status from the search's findings. Raises TaskNotFound if there are none."""
+        """Derives the workflow's status from the tasks that were found in the queues.
+
+        Raises TaskNotFound if no trace of the workflow was found.
+        """
         if not (self.tasks or self.open_members or self.is_moving or self.is_cancelled):
             raise TaskNotFound(
                 f"no chain or group {self.id!r}; a finished workflow is deleted soon after its last task"

@@ -31,9 +31,12 @@ class ParentWait(Enum):
     ASLEEP = auto()
     """The parent sleeps until the child has ended."""
     LATER = auto()
-    """The parent is not sleeping for the child now, but will read the result later, or may if it is rerun."""
+    """The parent is not sleeping for the child now, but may read the child's result in a later attempt."""
     NONE = auto()
-    """The parent no longer needs the child: the parent has the result, or is gone, completed or restarted."""
+    """The parent no longer needs the child.
+
+    The parent has the result, has completed, is gone, or was rerun from the start.
+    """
 
 
 def read_parent_wait(namespace: Namespace, parent: Parent, root: str) -> Command[ParentWait]:
@@ -116,7 +119,7 @@ def drop_signal(queue: QueueKeys, task_id: str, name: str, value: bytes, positio
 def read_single_result(queue: QueueKeys, root: str) -> Command[bytes | None]:
     """Reads the JSON result of the child ``root``, if that child is a single task in its parent's queue.
 
-    The result is None for any other child, and if the workflow's hash has no copy of the result.
+    Such a task normally leaves a copy of its result in Redis. Without that copy, the result is None.
     """
 
     def parse(reply: Any) -> bytes | None:
