@@ -34,21 +34,24 @@ _CHUNK_BYTES = 1 << 20
 
 
 class LinkedData:
-    """Keeps a state directory current through hard links after a deployment has moved it, for a rollback."""
+    """Keeps the embedded server's data current in a directory that a deployment has moved away.
+
+    A rollback may return to that directory.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._moved_fd: int | None = None
-        """A descriptor of the state directory that a deployment last moved away.
+        """A descriptor of the server's former directory, if a deployment has moved it away.
 
-        It stays valid after renames.
+        It stays valid after further renames.
         """
         self.note_fd: int | None = None
 
     def claim(self) -> None:
-        """Locks the data folder for this server, if a moved state directory has hard links to its files.
+        """Locks the server's data against a second server, if another directory shares it through hard links.
 
-        Raises ChronosError if a server in another directory uses the data, or has newer data; OSError.
+        Raises ChronosError if a server in another directory uses the data, or has newer data. Raises OSError.
         """
         if self.note_fd is not None and not is_at(self.note_fd, self._folder / NOTE):
             self._close_note()
@@ -58,11 +61,13 @@ class LinkedData:
                 self.note_fd = _lock_note(self._folder)
 
     def adopt(self) -> None:
-        """Takes over the data when a server starts in a moved state directory, as after a rollback.
+        """Takes over the data after a rollback to a directory that a deployment had moved away.
 
-        The hard links there are copied into a new data folder, and the previous server's data is marked as
-        outdated. Renamed links would make ``cp`` refuse to copy one directory over the other. Raises
-        ChronosError if the data is outdated or in use; OSError.
+        That directory has only hard links to the previous server's files. They are copied into a new data
+        folder, and the previous server's data is marked as outdated. They are not renamed, because ``cp``
+        refuses to copy one directory over another that has the same files under the same names.
+
+        Raises ChronosError if the data is outdated or in use. Raises OSError.
         """
         links = self._folder.with_name(LINKS)
         if (links / NOTE).exists():
@@ -84,10 +89,10 @@ class LinkedData:
             shutil.rmtree(copy, ignore_errors=True)
 
     def mark_outdated(self, moved: Path | None) -> None:
-        """Marks the data in moved state directories as outdated, so that no server starts on it.
+        """Marks the data in the server's former directories as outdated, so that no server uses it.
 
-        The server continues in a copy at its configured path. ``moved``, the data folder that was just moved
-        away, is also renamed for `link`. Raises OSError.
+        ``moved`` is the data folder that a deployment has just moved away, if any. It is also renamed, so
+        that `link` can fill it with hard links. Raises OSError.
         """
         self._write_note()
         if moved is None:
@@ -104,9 +109,10 @@ class LinkedData:
                 self._moved_fd = os.open(moved.parent, os.O_RDONLY | os.O_CLOEXEC)
 
     def link(self, current: Path) -> None:
-        """Fills the moved state directory with hard links to the server's data folder ``current``.
+        """Gives the server's former directory hard links to the live data in ``current``, for a rollback.
 
-        If that fails, the directory stays marked as outdated, as the caller has left it.
+        Call `mark_outdated` first. If the linking fails, the former directory keeps that mark, and no server
+        starts there.
         """
         if self._moved_fd is None:
             return
@@ -128,10 +134,10 @@ class LinkedData:
             sync(links)
 
     def renew(self) -> None:
-        """Renews the hard links in a moved state directory, after an AOF rewrite has replaced the files.
+        """Hard-links the server's new data files into its former directory, after an AOF rewrite.
 
-        If that fails, the moved directory is marked as outdated. Raises ChronosError if this server's own
-        data is outdated or in use; OSError.
+        A rollback to that directory needs the current files. If the linking fails, its data is marked as
+        outdated. Raises ChronosError if another server has taken over the data. Raises OSError.
         """
         if self.note_fd is None:
             return

@@ -48,9 +48,10 @@ class OpenDataFiles:
         return self._manifest is not None
 
     def is_in(self, folder: Path) -> bool:
-        """Whether ``folder`` is the very folder that this object has open, with the same data files.
+        """Whether ``folder`` is the original folder of the data files that this object keeps open.
 
-        A copy made of hard links does not count, because the server would not create its next files there.
+        It must still contain them all. A copy from ``cp -al`` does not count, because the embedded server
+        creates new files only in the original.
         """
         if self._manifest is None or self._folder_fd is None or not is_at(self._folder_fd, folder):
             return False
@@ -90,7 +91,7 @@ class OpenDataFiles:
     def hold(self, folder: Path, pid: int | None = None) -> None:
         """Opens the append-only files in ``folder`` and keeps them open, so that they survive a deletion.
 
-        They replace the previous files only if none is missing.
+        The files that were open before are closed, unless one of the new files is missing.
 
         Args:
             pid: the pid of the running server, which must be writing to these files.
@@ -115,8 +116,8 @@ class OpenDataFiles:
     def catch_up(self, pid: int) -> None:
         """Opens the append-only file that the server now writes, if this object does not have it open yet.
 
-        An AOF rewrite begins a new file, which goes unnoticed if the list of files (the manifest) is deleted
-        first. Raises ChronosError if the open files do not contain all of the running server's data; OSError.
+        The server may have begun a new file just before its directory was deleted. Raises ChronosError if the
+        open files do not contain all of the server's data. Raises OSError.
         """
         increment = max(_open_increments(pid))
         if _is_last(self._files, increment):

@@ -50,9 +50,10 @@ def find_copied(directory: Path) -> list[Path]:
 
 
 def remove_copied(directory: Path) -> None:
-    """Deletes the pid files that show that ``directory`` was copied while a server was running.
+    """Deletes the pid files that were copied into ``directory`` from another server's directory.
 
-    If that fails, the next start merely warns again that the data may be outdated.
+    Such files make each start warn that the data may be outdated. Errors are ignored, as the warning is
+    merely repeated.
     """
     with suppress(OSError):
         for path in find_copied(directory):
