@@ -41,7 +41,10 @@ class AbandonedChildren:
         return bool(self._stops)
 
     def add(self, name: str, stop: Stop | None) -> None:
-        """Keeps ``stop``, unless it is None, to cancel the children of the cancelled wait ``name`` later."""
+        """Remembers the function ``stop``, which cancels the children of the cancelled wait ``name``.
+
+        It runs at the handler's next step or wait.
+        """
         if stop is not None:
             self._stops[name] = stop
 
@@ -64,7 +67,8 @@ class AbandonedChildren:
     async def has_any(self) -> bool:
         """Whether any cancelled wait may still have running children.
 
-        This includes the waits that are being cancelled together with the current branch.
+        If the calling asyncio task is being cancelled, this first lets that cancellation reach the waits in
+        other branches.
         """
         own = asyncio.current_task()
         for _ in range(_LOOP_ITERATIONS if self._waiting and own is not None and own.cancelling() else 0):
@@ -91,9 +95,10 @@ class AbandonedChildren:
         return Sleep(sleeps[0].name, sleeps[0].delay_s, sleeps[0].wait, sleeps[1:]) if sleeps else None
 
     async def stop_async(self) -> Sleep | None:
-        """Cancels the children of all cancelled waits, and returns a `Sleep` if any child still runs.
+        """Cancels the children of all cancelled waits, for an async handler.
 
-        Branches take a lock, to avoid duplicate Redis commands.
+        Returns a `Sleep` that lasts until a child ends, or None if all have stopped. Only one branch does
+        this at a time, to avoid duplicate Redis commands.
         """
         async with self._locks[asyncio.get_running_loop()]:
             return await drive_async(self.stop())

@@ -68,7 +68,10 @@ class Snapshot:
         self._queued = {branch: found for branch in self._joined if (found := _primitive(branch)) is not None}
 
     def busy(self) -> list[Branch]:
-        """Returns the branches that can probably continue by themselves, such as a branch that does I/O."""
+        """Returns the branches that are not known to be blocked by another branch or by a wait.
+
+        An example is a branch that does I/O.
+        """
         return [branch for branch in self._joined if not self._is_idle(branch)]
 
     def _is_idle(self, branch: Branch) -> bool:
@@ -80,12 +83,11 @@ class Snapshot:
         return bool(joined) and all(other in self.awaited for other in joined)
 
     def cut_off(self) -> list[Branch]:
-        """Returns the branches whose work might be lost if the task went to sleep now.
+        """Returns the unparked branches whose work might be lost if the task went to sleep now.
 
-        A branch counts in either of these cases:
-
-        - It waits for a lock that no parked branch holds.
-        - The handler awaits it, and it is busy or waits for an event or a queue.
+        These are the branches that the handler awaits, and that are busy or wait for an event or a queue. A
+        branch also counts if it needs a lock that no parked branch holds. A background heartbeat does not
+        count.
         """
         needed = set(self._with_joined(self._roots or [*self._leading]))
         unheld = [branch for branch, found in self._queued.items() if id(found) not in self._held]
@@ -132,9 +134,10 @@ class Snapshot:
 
     @cached_property
     def _known(self) -> set[int]:
-        """The `id` of each object in the local variables of the handler and of its waiting branches.
+        """The `id` of each object that the handler's code holds in a local variable.
 
-        For a list, tuple, set or dict, up to `_MAX_MEMBERS` of its members are included too.
+        This covers the handler's branch, the parked branches, and the branches that await them. The first
+        `_MAX_MEMBERS` items of a list, tuple, set or dict count too.
         """
         collections = (value for value in self._variables if type(value) in (list, tuple, set, dict))
         members = (
@@ -160,11 +163,11 @@ class Snapshot:
         return [timeout for frame in waits if (timeout := frame.f_locals.get("timeout")) is not None]
 
     def owned(self) -> list[Branch]:
-        """Returns the branches that belong to the handler rather than to a library, and so end with it.
+        """Returns the branches that must end with the handler, as opposed to a library's asyncio tasks.
 
-        These include the parked branches, their waiters, and the branches in the handler's local variables,
-        plus every branch that one of them awaits. A busy branch does not count just for being in a
-        collection, because libraries keep their own tasks in collections.
+        These include the parked branches, the branches that await them or are in the handler's local
+        variables, and all that any of these awaits. A branch in a list or dict must also be idle, because
+        libraries keep their own asyncio tasks in such collections.
         """
         named = {*map(id, self._variables)}
         held = [
@@ -221,7 +224,8 @@ def errors_in(branch: Branch) -> list[BaseException]:
 def gather_of(branch: Branch) -> object | None:
     """Returns an object that identifies the ``asyncio.gather`` call that receives a branch's result.
 
-    Returns None unless the branch consists of a single step or wait, and only that ``gather`` awaits it.
+    The branch must be a bare step or wait, as in ``gather(task.step(...), ...)``, and nothing else may await
+    it. Otherwise the result is None.
     """
     callbacks = getattr(branch, "_callbacks", None) or []
     frame = getattr(_coroutine(branch), "cr_frame", None)

@@ -50,7 +50,7 @@ _MAX_LINKS: Final = 1000
 
 
 class CleanUp:
-    """Tracks whether an attempt is replaying up to the task's last sleep, is cancelled, or is cleaning up.
+    """Tracks whether a task has a clean-up, and where a cancellation is to be raised in its handler.
 
     Args:
         stored: all hash fields that earlier attempts have stored.
@@ -72,22 +72,22 @@ class CleanUp:
         """Whether the handler seems to have a clean-up, as when it calls a step in a frozen attempt."""
         self._was_needed = bool(asleep.get("cleans_up"))
         self._refused: dict[str, bool] = {}
-        """The steps and waits that were refused because the attempt is frozen, keyed by name.
+        """The steps and waits that the handler has tried to begin in the frozen attempt, keyed by name.
 
-        A value is True if the call was in an ``except`` or ``finally`` block that a sleep or a cancellation
-        had led to.
+        A value is True if the handler was then handling a `Sleep` or a cancellation, as in a ``finally``
+        block.
         """
         self._expected: dict[str, bool] = dict(asleep.get("refused", ()))
         """The steps and waits that the clean-up is expected to call, keyed by name.
 
-        The handler tried to call them while it unwound for its last sleep. A value is True for a call in an
-        ``except`` or ``finally`` block.
+        An earlier attempt has tried to begin them after it was frozen. A value is True if that happened in an
+        ``except`` or ``finally`` block, and not in ordinary code.
         """
         self._called: set[str] = set()
         self._has_skipped_wait = False
-        """Whether the handler has reached a step of its clean-up before the cancellation was raised.
+        """Whether the replay of a cancelled task has reached its clean-up without getting the cancellation.
 
-        For example, a polling loop may have ended without a wait.
+        An unfinished wait normally raises the cancellation, but a polling loop may now end without waiting.
         """
         self._has_begun = "at" in cancelled
         """Whether this attempt or an earlier one has begun a step or wait of the clean-up."""
@@ -100,30 +100,30 @@ class CleanUp:
         is_stale = "results" in asleep and asleep["results"] < self._count_results()
         self._stored_cancelled_calls = set(cancelled.get("at", ()))
         self._open = set(() if is_stale else asleep.get("at", ())) | self._stored_cancelled_calls
-        """The names of the steps and waits at which the task slept or was interrupted.
+        """The names of the steps and waits at which an earlier attempt slept or was interrupted.
 
-        A cancelled task gets its cancellation at these calls, even if they have a result. For example, the
-        result of ``task.sleep`` is stored in advance.
+        The replay of a cancelled task raises the cancellation there. A stored result does not prevent that,
+        because ``task.sleep`` stores its result when it begins.
         """
         self._cancelled_calls: set[str] = set()
-        """The names of the steps and waits at which this attempt has raised the cancellation."""
+        """The names of the steps and waits that have raised an exception because the task was cancelled."""
         self._interrupted: dict[str, Any] | None = None
         self._stopped_in: set[str] = set()
         """The names of the steps and waits in which the worker has interrupted the handler."""
         self._stopped_around: set[str] = set()
-        """The names of the outer steps whose nested step or wait the worker has interrupted."""
+        """The names of the steps that were running a nested step or wait when the handler was interrupted."""
         self.branches: Collection[Branch] = ()
         """The branches of an async handler that have received the task's cancellation."""
         self._is_winding_up = False
         self.is_named = False
-        """Whether the handler may have a clean-up, as its code mentions a class like ``CancelledError``."""
+        """Whether the handler's code mentions ``CancelledError`` or ``Interrupted``: a sign of a clean-up."""
         self._was_named = bool(asleep.get("named"))
         self._failed = set(asleep.get("failed", ()))
         """The names of the steps whose errors ended the previous attempt."""
         self._running: set[str] = set()
-        """The names of the running steps that began with a note in Redis that the task has a clean-up.
+        """The names of the running steps for which a note in Redis says that the task has a clean-up.
 
-        The note is stored in advance, in case the worker is killed.
+        The note is stored before the step begins, in case the worker is killed.
         """
         self._has_failed_after_stop = self._has_noted_timeout = False
         self._called_in_clean_up: set[str] = set()
@@ -135,7 +135,8 @@ class CleanUp:
     def note_call(self, name: str, *, is_frozen: bool) -> None:
         """Records that the handler is calling a step or wait.
 
-        In a frozen attempt, the call probably comes from a ``finally`` block, so a clean-up is assumed.
+        If the attempt is frozen, the step or wait is probably in a ``finally`` block. The task then counts as
+        having a clean-up.
         """
         if is_frozen:
             self.is_needed = True
@@ -146,38 +147,40 @@ class CleanUp:
                 self._called_in_clean_up.add(name)
 
     def note_code_around_wait(self, code: Iterable[FrameType | FunctionType]) -> None:
-        """Assumes a clean-up if the code around a wait mentions a class such as ``CancelledError``."""
+        """Marks the task as having a clean-up if the code around a wait mentions ``CancelledError``, etc."""
         if names_cancellation(code):
             self.is_needed = self.is_named = True
 
     def is_unfinished(self, name: str, has_ended: bool) -> bool:
         """Whether a step or wait still has work to do, and is not merely replayed.
 
-        That is usually so if it has no stored outcome, which ``has_ended`` tells. The wait in which the task
-        last slept is unfinished even if it has an outcome.
+        ``has_ended`` tells whether it has a stored outcome. The task's last ``task.sleep`` counts as
+        unfinished anyway, because a sleep stores its result when it begins.
         """
         if name in self._open and name not in self._cancelled_calls:
             return True
         return not has_ended and (name not in self._around or not (self.is_due or self.is_replaying))
 
     def wind_up(self, branches: Collection[Branch]) -> None:
-        """Lets these cancelled branches run their clean-up, but no other steps.
+        """Lets these asyncio tasks run the steps of their ``except`` and ``finally`` blocks, but no others.
 
-        This is called after an interrupted handler has raised, while its branches are still running.
+        They have outlived a handler that has raised after a timeout or the task's cancellation.
         """
         self._is_winding_up, self.branches = True, self.branches or branches
 
     def may_stop(self, *, is_wait: bool) -> bool:
-        """Whether `stops` must be asked if an awaited step or wait raises the task's cancellation.
+        """Whether an awaited step or wait might have to raise the task's cancellation instead of running.
 
-        A running handler that swallows its cancellation is allowed further steps, but no waits.
+        This is only a first check: `stops` decides. A handler that swallows a cancellation in the middle of
+        its work may go on with steps, but not with waits.
         """
         return self._is_winding_up or (self.is_cancelled and (is_wait or not self.is_in_place))
 
     def stops(self, name: str, branch: Branch | None) -> bool:
-        """Decides whether an unfinished step or wait of a cancelled task raises the cancellation.
+        """Whether an unfinished step or wait of a cancelled task must raise the cancellation.
 
-        It does so unless it belongs to the clean-up. A True result is recorded.
+        If so, its name is remembered as a point at which the task was cancelled. The steps and waits of the
+        clean-up run normally.
 
         Args:
             branch: the branch that calls the step or wait; None in a thread.
@@ -192,7 +195,7 @@ class CleanUp:
         return False
 
     def has_swallowed(self, branch: Branch | None) -> bool:
-        """Whether the handler has swallowed its cancellation, by leaving the blocks that handled it.
+        """Whether the handler has caught its cancellation, and gone on past the ``except`` block.
 
         Such a handler must not begin new work. ``branch`` is the current branch; None in a thread.
         """
@@ -214,8 +217,8 @@ class CleanUp:
     def begin_step(self) -> dict[str, bytes]:
         """Returns the note to store before a step or wait of the clean-up; empty if none is needed.
 
-        The note lists the calls that got the cancellation. It also keeps operators from resuming the task,
-        whose work the clean-up may undo.
+        The note lists the steps and waits that have raised the cancellation. It also keeps a rerun from
+        continuing the task's work, which the clean-up may undo.
         """
         if not (self.is_cancelled or self.is_in_place):
             return {}
@@ -226,9 +229,10 @@ class CleanUp:
         return {CANCELLED_NOTE: _encoded({"at": sorted(self._stored_cancelled_calls)})}
 
     def begin_step_after_timeout(self) -> dict[str, bytes]:
-        """Returns the note to store before a step or wait that follows a timeout without a retry, if any.
+        """Returns the note to store before a step or wait that runs after the final attempt has timed out.
 
-        The step may undo earlier work, so the note excludes the archived task from bulk reruns.
+        Such a step may undo earlier work, so the note makes ``chronosd task run-all`` skip the dead letter.
+        The result is empty if no note is needed.
         """
         if not self.is_named or self.is_cancelled or self._has_noted_timeout:
             return {}
@@ -236,9 +240,10 @@ class CleanUp:
         return {COMPENSATED_NOTE: FORGOTTEN}
 
     def note_running(self, name: str) -> bool:
-        """Records that a step's function is about to run, in a handler that catches cancellations.
+        """Records that a step's function is about to run, in a handler that may have a clean-up.
 
-        Returns whether the caller must first store the note that the task has a clean-up (`work_note`).
+        Returns True if the caller must first store `work_note`, so that the task can clean up even if its
+        worker is killed during the step.
         """
         if self.is_cancelled or self.is_in_place:
             return False
@@ -248,7 +253,8 @@ class CleanUp:
     def end_running(self, name: str) -> bool:
         """Records that a step's function has ended.
 
-        Returns whether the caller must update the note that the task has a clean-up (`work_note`).
+        Returns True if the caller must store `work_note` again, because the note that covered this step is
+        outdated.
         """
         if name not in self._running:
             return False
@@ -256,16 +262,17 @@ class CleanUp:
         return not self.is_cancelled
 
     def work_note(self) -> dict[str, bytes]:
-        """Returns the note that tells whether the task has a clean-up, should its worker be killed now.
+        """Returns the note that lets a cancelled task clean up even if its worker is killed during a step.
 
-        The note is empty unless a step is running in a handler that catches cancellations.
+        The note is empty unless a step is running in a handler that may have a clean-up.
         """
         return _note_of_clean_up((), ()) if self._running else {ASLEEP_NOTE: FORGOTTEN}
 
     def note_failure_after_stop(self) -> None:
         """Records that a step has raised its own error after the worker interrupted the attempt.
 
-        The handler gets that error and may never see the interruption, so `end` assumes a clean-up.
+        The error may bypass the handler's ``except CancelledError`` block. The task therefore counts as
+        having a clean-up, which a later attempt can run.
         """
         self._has_failed_after_stop = True
 
@@ -279,19 +286,20 @@ class CleanUp:
         self._stopped_around.update(around)
 
     def note_stop_before(self, name: str, around: Iterable[str]) -> None:
-        """Records that a step or wait in a thread raises the task's cancellation instead of beginning.
+        """Records that a cancelled task's sync handler is interrupted at the start of a step or wait.
 
-        ``around`` names the steps whose functions contain that call.
+        A later attempt can then replay up to this point, and continue the clean-up. ``around`` names any
+        outer steps.
         """
         self._stopped_in.add(name)
         self._stopped_around.update(around)
 
     def begin_in_place(self) -> dict[str, bytes]:
-        """Lets a handler that was cancelled while running clean up in the same attempt.
+        """Begins the clean-up in the current attempt, after the task was cancelled in the middle of its work.
 
-        Returns notes to store, which say in which steps the task was cancelled, so that a later attempt can
-        continue the clean-up. After a cancellation outside steps there are no notes, because a later attempt
-        could not stop at the same point.
+        Returns notes that name the interrupted steps, so that a later attempt can replay up to them and
+        continue the clean-up. There are no notes after a cancellation between steps, because a replay could
+        not stop at that point.
         """
         self.is_in_place, self._expected, self._open = True, {}, set()
         if not self._stopped_in:
@@ -301,9 +309,10 @@ class CleanUp:
         return _note_of_clean_up(self._cancelled_calls, self._around) | {CANCELLED_NOTE: FORGOTTEN}
 
     def missed_calls(self) -> list[str]:
-        """Returns the steps and waits that the clean-up has not called, although it was expected to.
+        """Returns the steps and waits that seem to belong to the clean-up, but have not run.
 
-        Most were refused at the task's last sleep. Call this after the handler has ended.
+        Most are known because an earlier attempt reached them in a ``finally`` block as it went to sleep.
+        Call this after the handler has ended.
         """
         made = self._called - self._cancelled_calls
         names = (name for name, is_in_block in self._expected.items() if is_in_block or not self._has_begun)
@@ -311,12 +320,12 @@ class CleanUp:
         return [name for name in (*names, *sorted(stopped)) if name not in made]
 
     def call_cancelled_early(self, waits: Mapping[str, Wait]) -> str:
-        """Returns the name of a step or wait that got the cancellation too early; empty if none did.
+        """Returns a step or wait that has raised a task's cancellation too early in the replay; else empty.
 
-        Suppose that a deployment adds a step before the ``try`` block in which a task sleeps. The new step
-        has no result, so it raises the cancellation outside the block, and the clean-up is skipped. This is
-        detected only if the handler mentions a class such as ``CancelledError``. Call this after the handler
-        has ended.
+        The cancellation is meant for the ``waits`` in which the task slept, but any step without a result
+        raises it. If a deployment adds a step before the ``try`` block, the clean-up is therefore skipped.
+        This is detected only if the handler mentions ``CancelledError`` or ``Interrupted``. Call this after
+        the handler has ended.
         """
         if not (self.is_named or self._was_named):
             return ""
@@ -328,9 +337,10 @@ class CleanUp:
         return self._cancelled_call_before(awaited)
 
     def call_cancelled_before_failure(self) -> str:
-        """Returns the name of a step that got the cancellation too early; empty if none did.
+        """Returns a step that has raised a task's cancellation too early in the replay; empty if none.
 
-        A task that was cancelled while it awaited a retry should get it only at the step that had failed.
+        This is for a task that was cancelled before its retry. Its replay should get as far as the step that
+        had failed.
         """
         return self._cancelled_call_before(self._failed)
 
@@ -345,10 +355,11 @@ class CleanUp:
         return not (self.is_in_place or self._cancelled_calls or self._has_skipped_wait)
 
     def sleep_note(self, timer: str, around: Iterable[str]) -> dict[str, bytes]:
-        """Returns the note that tells whether a task has a clean-up, to store when it goes to sleep.
+        """Returns the note to store when a task goes to sleep, which tells whether it has a clean-up.
 
-        ``timer`` names the ``task.sleep`` that ends the attempt, if its result is stored in advance.
-        ``around`` names the outer steps that enclose the waits.
+        Args:
+            timer: the name of the ``task.sleep`` that is already stored as finished, if any.
+            around: the names of the steps within whose functions the task waits.
         """
         if self.is_cancelled:
             return {}
@@ -369,10 +380,10 @@ class CleanUp:
             self._interrupted = {"at": sorted(at), "around": sorted(around)}
 
     def postpone(self) -> None:
-        """Records that a step or wait was refused, because the worker has interrupted the attempt.
+        """Records where the worker has interrupted the attempt, now that a later step or wait is refused.
 
-        The refused call may be part of a clean-up. That clean-up must still run if the task is cancelled
-        before its next step.
+        The refused step may be part of a clean-up. If the task is cancelled before it does new work, a replay
+        can then clean up from that point.
         """
         if self.is_replaying:
             self.interrupt((), ())
@@ -382,8 +393,11 @@ class CleanUp:
     def note_postponement(self, around: Iterable[str], *, is_in_wait: bool) -> None:
         """Records that chronosd ends the attempt early to run the task again, as when Redis fails.
 
-        If the task is cancelled in the meantime, it cleans up like a sleeping task. ``around`` names the
-        steps that enclose the current call.
+        If the task is cancelled in the meantime, a replay can then clean up from this point.
+
+        Args:
+            around: the names of the outer steps at this point.
+            is_in_wait: whether the handler is in an unfinished wait.
         """
         if self.is_replaying and not is_in_wait:
             return  # the note of the last sleep is still valid
@@ -397,10 +411,10 @@ class CleanUp:
         return self._was_needed if self.is_replaying else self._interrupted is not None and self.is_needed
 
     def end(self) -> dict[str, bytes]:
-        """Returns the note about the task's clean-up to store after the handler has raised, if any.
+        """Returns the note to store after the handler has raised; empty if nothing is to be stored.
 
-        If the attempt was interrupted, the note says at which steps and waits, and whether the task has a
-        clean-up. Otherwise the result at most erases the note that was stored when a step began.
+        After an interruption, the note names the interrupted steps and waits, and tells whether the task has
+        a clean-up. Otherwise, if steps were left running, an empty note overwrites their `work_note`.
         """
         was_running, self._running = bool(self._running), set()
         if self._has_failed_after_stop and not self.is_in_place:
@@ -414,10 +428,10 @@ class CleanUp:
         return {ASLEEP_NOTE: _encoded(note)}
 
     def failure_note(self, steps: Iterable[str], frames: Iterable[FrameType]) -> dict[str, bytes]:
-        """Returns a note that the task has a clean-up, for an attempt that has failed in ``steps``.
+        """Returns a note that the task has a clean-up, after its attempt has failed in ``steps``.
 
-        The result is empty unless the code of the surrounding ``frames`` mentions a class such as
-        ``CancelledError``.
+        ``frames`` is the handler's code around those steps. Unless that code mentions ``CancelledError`` or
+        ``Interrupted``, no clean-up is known, and the result is empty.
         """
         if self.is_cancelled or (self.is_replaying and self._was_needed) or not names_cancellation(frames):
             return {}
@@ -425,10 +439,10 @@ class CleanUp:
 
 
 class WatchedSleep(Sleep):
-    """A `Sleep` exception that looks for a clean-up in each ``contextmanager`` function that it unwinds.
+    """A `Sleep` exception that detects a clean-up in the ``@contextmanager`` functions around a wait.
 
-    Their frames are on no stack, so they are searched for names such as ``CancelledError`` when contextlib
-    assigns ``__traceback__`` to remove them.
+    Such a generator is not on the wait's stack, but appears in the traceback. contextlib then removes it by
+    assigning ``__traceback__``, so that assignment triggers the search.
     """
 
     clean_up: CleanUp | None = None
@@ -447,8 +461,9 @@ def has_clean_up(stored: Mapping[str, bytes]) -> bool:
 def names_cancellation(code: Iterable[FrameType | FunctionType]) -> bool:
     """Whether the code of these frames or functions mentions a class such as ``CancelledError``.
 
-    Such code may have a clean-up in an ``except`` block. Unlike ``finally``, that block does not run when the
-    task goes to sleep, so its steps go unseen. The code of chronosd, asyncio and anyio is ignored.
+    This is how chronosd detects a clean-up in ``except CancelledError``. A sleep reveals the steps in
+    ``finally`` by entering that block, but may skip an ``except`` block. The code of chronosd, asyncio and
+    anyio is ignored.
     """
     sources = (
         (part.f_code, part.f_globals) if isinstance(part, FrameType) else (part.__code__, part.__globals__)

@@ -46,10 +46,10 @@ _JSON_SCALARS = frozenset((str, int, float, bool, type(None)))
 
 
 def cursor_fields(value: Any, max_bytes: int, *, had_types: bool = False) -> dict[str, bytes]:
-    """Encodes a cursor as fields of the task's hash. Raises InvalidTask or PayloadTooLarge.
+    """Encodes a value of ``task.cursor`` as hash fields. Raises InvalidTask or PayloadTooLarge.
 
-    Args:
-        had_types: whether the types of an earlier cursor are stored, and must be overwritten.
+    Types that JSON lacks, such as dates, go into a second field. ``had_types`` tells whether that field
+    exists.
     """
     fields = {Field.CURSOR: encode_json(value, "cursor", max_bytes)}
     if had_types:

@@ -31,7 +31,7 @@ _FIELD: Final = note_field("sleep")
 
 
 class EarlyWakes:
-    """Wakes a sleeping task early, at growing intervals, if a branch or thread may have had more to do.
+    """Wakes a sleeping task at growing intervals, if its sleep may have cut off another branch or thread.
 
     Args:
         stored: all hash fields that earlier attempts have stored.
@@ -42,10 +42,11 @@ class EarlyWakes:
         self._note = orjson.loads(stored[_FIELD]) if _FIELD in stored else {}
         self._results = results
         self.awake_until = 0.0
-        """The monotonic time until which a wait in a thread may keep the attempt alive: half its timeout.
+        """The monotonic time at which half of the attempt's timeout has passed.
 
-        It is 0 in tests without a worker, which turns early wakes off. There, sleeps take no time, and no
-        other task can unblock a branch.
+        Until then, a wait in a thread may block, to let other threads continue. The value is 0 in tests
+        without a worker, which never wake a task early: no time passes there, and no other task releases a
+        lock.
         """
 
     @property
@@ -55,22 +56,20 @@ class EarlyWakes:
 
     @property
     def awake_s(self) -> float:
-        """How long the attempt waits for its other branches before the task sleeps again, in seconds.
+        """How long a wait lets the handler's blocked branches or threads try to continue, in seconds.
 
-        The time grows with each early wake that has brought no new result.
+        The time grows whenever the task wakes before its wait is over, and stores no new result.
         """
         return 2.0**self._count - 1
 
     def shortened(self, sleep: Sleeping, wait: Wait | None) -> tuple[Sleeping, dict[str, bytes]]:
-        """Shortens a sleep, so that other branches or threads get another chance to continue.
+        """Shortens a sleep to 1, 4, 16 s and so on, so that branches that it has cut off soon run again.
 
-        Returns the sleep that ends the attempt, and the hash fields to store for the next attempt.
-
-        The result of ``task.sleep`` is normally stored in advance, so any wake would end it. A shortened one
-        is therefore stored as unfinished, and its name is noted for lua/parts/skip_timer.lua.
+        Returns the sleep, and the hash fields to store. Any wake ends an ordinary ``task.sleep``, so a
+        shortened one is stored as an unfinished wait. Its name is noted for lua/parts/skip_timer.lua.
 
         Args:
-            wait: the state of the unfinished wait; None if the sleep is not to be shortened.
+            wait: the state of the unfinished wait; None leaves the sleep unchanged.
         """
         delay_s = 4.0**self._count
         if wait is None or not self.awake_until or sleep.delay_s <= delay_s:

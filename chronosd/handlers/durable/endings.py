@@ -138,8 +138,8 @@ def _end_clean_up(ledger: Ledger, error: BaseException) -> Outcome:
 def _end_failed(ledger: Ledger, error: BaseException) -> Outcome | None:
     """Forgets the step errors that may have caused a failure, so that the retry calls those steps again.
 
-    A handler may have answered such an error with further steps and `SkipRetry`, to undo its work. The
-    returned outcome then excludes the task from bulk reruns. None leaves the outcome to the caller.
+    Returns the outcome only if the handler has run other steps in response to such an error. Those may have
+    undone earlier work, so after `SkipRetry`, the outcome excludes the task from bulk reruns.
     """
     forgotten = ledger.errors.forget(error)
     ledger.store_soon(forgotten)
@@ -152,9 +152,10 @@ def _end_failed(ledger: Ledger, error: BaseException) -> Outcome | None:
 
 
 def _failure_of_clean_up(ledger: Ledger, error: BaseException) -> BaseException | None:
-    """Returns the exception with which a step or child has made the clean-up fail, if any.
+    """Returns the exception that makes a cancelled task's clean-up count as failed, if any.
 
-    Other errors do not count, because a handler may end its clean-up by raising its own error.
+    Only an exception that stems from a step or a child counts, because a handler may end its clean-up by
+    raising an error of its own.
     """
     errors = (error, *ledger.suspension.branch_errors)
     return next((candidate for candidate in errors if ledger.errors.failures_behind(candidate)), None)

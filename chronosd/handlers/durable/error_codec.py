@@ -72,9 +72,9 @@ class _Encoder:
         short_body = _MAX_SHORT_BODY if with_details else _MAX_PLACEHOLDER_TEXT
         self._longest_body = _ROOM_FOR_TEXT if with_bodies else short_body
         self._dicts = (dict, OrderedDict) if with_bodies else (dict,)
-        """The mapping types that are stored with their items, and are rebuilt as dicts.
+        """The mapping types whose items are stored, if an error has such an attribute.
 
-        A decoded HTTP body may be an OrderedDict, as in Stripe's library.
+        OrderedDict is for HTTP errors, because Stripe's library decodes a response's body into one.
         """
         self._hidden: set[str | bytes] = set()
         """The strings from secret attributes, which must not be stored anywhere else either.
@@ -175,7 +175,7 @@ def _is_secret_of_object(value: Any, name: str) -> bool:
 
 
 def _placeholder(value: Any, attributes: dict[str, Any]) -> list[Any]:
-    """Returns the JSON form of a `Placeholder` for a value, which keeps only these ``attributes``."""
+    """Returns the JSON substitute for an object attached to an error. Only ``attributes`` are kept."""
     others = [name for name in dir(value) if not name.startswith("_") and name not in attributes]
     others += [DYNAMIC] if _is_dynamic(value) else []
     others += [TEXT] if isinstance(value, str | bytes | bytearray) else []

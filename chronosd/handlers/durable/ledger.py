@@ -86,8 +86,8 @@ class Store(Protocol):
     def may_replay(self) -> bool:
         """Whether the results of earlier attempts may be replayed without asking Redis first.
 
-        With ``redis.confirm``, replicas or the disk must have the results first. Storing any field waits for
-        that confirmation.
+        With ``redis.confirm``, this is False until replicas or the disk are known to have those results. A
+        confirmed write of any field proves that.
         """
 
     def store(self, field: str, value: bytes) -> Awaitable[None]:
@@ -166,7 +166,7 @@ class Ledger:
     def order(self) -> ReplayOrder:
         """The `ReplayOrder` that delivers the outcomes of concurrent steps in their stored order.
 
-        It is built at first use, since only awaited calls have turns.
+        It is built at first use, since sync steps and waits do not need it.
         """
         stored = [StoredTurn(number, call, is_error=True) for number, call in self.errors.turns()]
         of_results = [*filter(None, map(read_turn, self._notes))]
@@ -190,14 +190,17 @@ class Ledger:
         return self.has_result(name) or Field.STEP + name in self._failed_waits
 
     def is_orphan(self, child: str) -> bool:
-        """Whether this child was cancelled together with the task, before the task was resumed.
+        """Whether this child was cancelled along with its parent task, which an operator has since rerun.
 
         lua/parts/orphans.lua records such children.
         """
         return note_field(f"orphan {child}") in self._notes
 
     def turn(self, call: Call) -> Turn:
-        """Registers an awaited step or wait in the replay order. Returns a context to run the call in."""
+        """Returns the `Turn` of an async step or wait, which orders its outcome among concurrent ones.
+
+        Use it as a context manager, which gives up the position on exit.
+        """
         past = self.errors.past(call)
         if past != "cancelled" and self._has_ended(call.name):
             return self.order.enter(call, "ended")
@@ -221,7 +224,7 @@ class Ledger:
     def is_live(self) -> bool:
         """Whether the attempt is running normally: it is not frozen, ended or cancelled by the worker.
 
-        Otherwise an error may be a mere consequence of the attempt's end.
+        If not, an exception in a step may be a mere side effect of the attempt's end.
         """
         return not (self.suspension.is_frozen or self.suspension.is_over or self.stopped_by)
 
@@ -240,10 +243,10 @@ class Ledger:
             raise Interrupted("request")
 
     def reach(self, call: Call, work: Work) -> bool:
-        """Records on ``work`` which branch runs a step or wait, and whether that call is unfinished.
+        """Returns whether a step or wait that is beginning has new work to do, and is not merely replayed.
 
-        Returns True if it is unfinished. Returns False if the call only replays an outcome, or is an outer
-        step that runs again to get back to a nested wait.
+        An outer step counts as replayed while it only leads back to a nested wait. The answer and the current
+        branch are also noted in ``work``, the record of the running step or wait.
         """
         is_unfinished = self.clean_up.is_unfinished(call.name, self._has_ended(call.name))
         work.is_unfinished = is_unfinished and not self.stopped_by
@@ -251,9 +254,9 @@ class Ledger:
         return is_unfinished
 
     def stop_if_cancelled(self, call: Call) -> None:
-        """If the task is cancelled, raises the cancellation at once, in a step or wait without ``await``.
+        """Raises the task's cancellation, if any, in a sync step or wait, or a sleep without ``await``.
 
-        A call that belongs to the clean-up continues instead.
+        Does nothing if the step or wait belongs to the clean-up.
         """
         clean_up, branch = self.clean_up, asyncio.current_task() if self.is_async() else None
         self._begin_clean_up_in_place(branch)
@@ -265,10 +268,10 @@ class Ledger:
             raise (asyncio.CancelledError if self.is_async() else Interrupted)("request")
 
     async def park_if_cancelled(self, call: Call, work: Work) -> None:
-        """If the task is cancelled, raises the cancellation in an awaited step or wait.
+        """Raises the task's cancellation, if any, in the async step or wait ``call``.
 
-        The branch first waits for the other branches, so that all get the cancellation together. A call that
-        belongs to the clean-up continues instead.
+        The branch is first parked, so that all branches get the cancellation together. Does nothing if the
+        step or wait belongs to the clean-up.
         """
         clean_up = self.clean_up
         self._begin_clean_up_in_place(work.branch)
@@ -282,7 +285,7 @@ class Ledger:
         self.suspension.begin_clean_up()
 
     def _begin_clean_up_in_place(self, branch: Branch | None) -> None:
-        """Lets a handler that was cancelled while running clean up at once, not in a later attempt.
+        """Begins the clean-up in the current attempt, if the task was cancelled in the middle of its work.
 
         This takes effect at the first step or wait of its ``except`` or ``finally`` block.
         """
@@ -300,8 +303,8 @@ class Ledger:
     def begin(self, name: str, step_type: StepType, call_site: Hashable = None) -> Call:
         """Validates and records the name of a step or wait that the handler is calling. Returns its `Call`.
 
-        The name must be new in this attempt, and earlier attempts must not have stored it for an incompatible
-        type of step. A sync call also raises here if the attempt must not begin another step.
+        Raises if the name is invalid, was already used in this attempt, or is stored for an incompatible type
+        of step. In sync code, it also raises if the attempt is frozen, or is cancelled and not cleaning up.
 
         Args:
             call_site: the result of `chronosd.handlers.durable.step_errors.call_site_of`; None for a wait.
@@ -327,7 +330,7 @@ class Ledger:
         return self.errors.begin(name, self.suspension.enclosing_field())
 
     def has_result(self, name: str) -> bool:
-        """Whether the step or wait of this name has a result. ``name`` may be invalid."""
+        """Whether the step or wait of this name has a result; False if ``name`` is not a string."""
         return isinstance(name, str) and Field.STEP + name in self.fields
 
     def check_unused(self, name: str, step_type: StepType) -> None:
@@ -346,10 +349,11 @@ class Ledger:
         return self.suspension.work(call.field)
 
     async def begin_async(self, call: Call) -> None:
-        """Begins an awaited step or wait, or raises if the attempt must not continue.
+        """Begins an async step or wait, or raises if the attempt must not continue.
 
-        The handler may have cancelled this call in an earlier attempt, as with ``asyncio.timeout``. The call
-        then waits a limited time to be cancelled again.
+        If the handler cancelled this step or wait in an earlier attempt, as with ``asyncio.timeout``, the
+        replay must take the same path. This method then waits for the cancellation to recur, and returns with
+        a warning if it does not.
         """
         self.suspension.refuse_if_stopped(call.name)
         self.suspension.check()
@@ -365,7 +369,10 @@ class Ledger:
             )
 
     def note_cancellation(self, call: Call, work: Work) -> None:
-        """Stores that the handler has cancelled an unfinished call, as a failing ``TaskGroup`` does."""
+        """Stores that the handler has cancelled a running step or wait, as a failing ``TaskGroup`` does.
+
+        A replay then waits for the same cancellation, instead of running the step.
+        """
         self.suspension.interrupt_if_waiting()
         if self.clean_up.has_stopped(call.name):
             return
@@ -377,20 +384,20 @@ class Ledger:
             self.store_soon({call.field: raw} if raw else {})
 
     def end_running(self, name: str) -> bool:
-        """Records that a step has ended, and withdraws the note that the task has a clean-up.
+        """Records that a step has ended, and removes its protection against a kill of the worker.
 
-        That note covers a kill of the worker during a step, so it stays while another step is running.
-        Returns whether the note was stored for this step.
+        The protection is a note in Redis that lets the task clean up. All running steps share it, so the last
+        one to end erases it. Returns whether this step was protected.
         """
         if is_noted := self.clean_up.end_running(name):
             self.store_soon(self.clean_up.work_note())
         return is_noted
 
     def note_failure(self, call: Call) -> None:
-        """Forgets a step's error if the worker has interrupted the attempt in the meantime.
+        """Forgets a failed step's error if the worker has interrupted the attempt.
 
-        Replaying the error could bypass the handler's ``except CancelledError`` block. Without the error, the
-        next attempt of a cancelled task gets the cancellation at this step.
+        If the task was cancelled, its replay then raises the cancellation at this step. Raising the error
+        again could bypass the handler's ``except CancelledError`` block.
         """
         if self.stopped_by:
             self.clean_up.note_failure_after_stop()
@@ -398,9 +405,9 @@ class Ledger:
                 self.store_soon({call.field: FORGOTTEN})
 
     def note_progress(self) -> None:
-        """Marks the current branch's step errors as handled, so that a retry usually replays them.
+        """Marks the current branch's step errors as handled, after it has finished a step or reached a wait.
 
-        Call this once the branch has finished a step or reached a wait.
+        A retry usually does not repeat these steps, since the handler got past their errors.
         """
         self.errors.note_progress(self.suspension.root)
 
@@ -413,8 +420,8 @@ class Ledger:
     def replay_error(self, call: Call, call_site: Hashable) -> None:
         """Raises the error that an earlier attempt has stored for this call of a step, if there is one.
 
-        If a failed step is retried instead, warns if the handler has already reacted to the failure with
-        other steps.
+        A retry forgets some errors, so that their steps run again. This logs a warning if the handler may
+        already have compensated for such an error.
         """
         self.errors.replay(call, call_site, self._repeat_step)
         if not self.has_result(call.name):
@@ -423,8 +430,8 @@ class Ledger:
     def _repeat_step(self, call: Call, raw: bytes) -> NoReturn:
         """Ends the attempt, so that the next attempt calls a step again instead of replaying its error.
 
-        This happens if the handler needs more of the error than was stored. ``raw`` overwrites the stored
-        error, and says why the step is repeated.
+        Errors are stored only in part, and the handler has used a missing part, such as a response's cookies.
+        ``raw`` replaces the stored error, and gives the reason.
         """
         if self.suspension.is_over:
             raise AttributeError(f"step {call.name!r}: this part of its error is not stored")
@@ -460,9 +467,9 @@ class Ledger:
         self.suspension.refuse(name, refusal)
 
     def frozen_outcome(self) -> Outcome | None:
-        """Returns the outcome of a frozen attempt that has ended; None if an interruption has frozen it.
+        """Returns the outcome of a frozen attempt; None if the worker's interruption has frozen the attempt.
 
-        Before a sleep, also prepares the next attempt's notes.
+        If the task goes to sleep, this also prepares the notes that its next attempt needs.
         """
         self.store_soon(self.suspension.shorten())
         outcome = self.suspension.outcome

@@ -43,7 +43,7 @@ _LOOP_ITERATIONS: Final = 5
 """How many event loop iterations to allow for a finished branch to wake the branches that await it."""
 
 _LOG_SHIELDED: Final = getattr(asyncio.tasks, "_log_on_exception", None)
-"""The callback with which Python 3.14 logs the exception of a task whose ``shield`` was cancelled."""
+"""The callback with which Python 3.14 logs the exception of an asyncio task behind a cancelled ``shield``."""
 
 _CANCEL_ITERATIONS: Final = 20
 """How many event loop iterations to allow for a cancellation to spread through nested asyncio task groups.
@@ -73,23 +73,24 @@ class Work:
         self, field: str, working: set[Work], on_error: Callable[[], None], on_end: Callable[[], None]
     ) -> None:
         self.field = field
-        """The unique id of this call of a step or wait. It is also the hash field for the call's error."""
+        """The field of the task's hash for this step's or wait's error. It also serves as a unique id."""
         self.began_at = time.monotonic()
         self._working, self._on_error, self._on_end = working, on_error, on_end
         self._previous = _current_work.get()
         self.outer = enclosing_work(working)
         """The outer step whose function has called this step or wait; None if there is none."""
         self.parked = 0
-        """The number of parked waits within this call, including the call itself."""
+        """How many waits are blocking this step or wait: the wait itself, or waits in the step's function."""
         self.is_cut_short = False
-        """Whether the attempt was frozen during this step or wait, as by a wait in a step's function.
+        """Whether the attempt was frozen during this step or wait, whose outcome then does not count.
 
-        The step's result or error then does not count.
+        For example, a step's function may reach a wait.
         """
         self.is_unfinished = False
-        """Whether this step or wait still has work to do, and is not merely replayed.
+        """Whether this step or wait has begun new work, and is not merely replayed.
 
-        It is False if the worker had already interrupted the attempt when the call began.
+        Work that begins after the worker has interrupted the attempt does not count, because it was not
+        interrupted.
         """
         self.is_wait = False
         self.branch: Branch | None = None
@@ -148,8 +149,8 @@ class Parking:
 
     Args:
         working: the steps and waits that have begun and not ended.
-        freeze: freezes the attempt with these sleeps, unless it is already frozen. Returns the exception that
-            ends the attempt.
+        freeze: a function that takes the `Sleep` of each parked wait, freezes the attempt if necessary, and
+            returns the exception that ends it.
     """
 
     def __init__(
@@ -162,7 +163,7 @@ class Parking:
         self._parked: dict[Branch, tuple[asyncio.Future[None], Sleep]] = {}
         self._ending: BaseException | None = None
         self._owned: dict[Branch, int] = {}
-        """The branches to cancel with the handler, each with its ``cancelling()`` count from before that."""
+        """The branches to cancel along with the handler, each with its number of earlier cancel requests."""
         self._stopped: set[Branch] = set()
         self._has_cancelled = self._is_cancelling = self._is_closed = False
         self._handle: asyncio.Handle | None = None
@@ -222,7 +223,10 @@ class Parking:
                 member.parked -= 1
 
     def note_progress(self) -> None:
-        """Restarts the grace period for busy branches, because a step or wait has ended. Thread-safe."""
+        """Records that a step or wait has ended. Thread-safe.
+
+        This restarts the time that busy branches get before the task goes to sleep.
+        """
         self._progressed_at = time.monotonic()
         self._poll_s = POLL_S[0]
         if self._parked and not self.loop.is_closed():
@@ -279,7 +283,10 @@ class Parking:
                 future.set_result(None)
 
     def _grace_s(self, snapshot: Snapshot) -> float:
-        """Returns how many seconds the unparked branches may run after the last step or wait ended."""
+        """Returns how long the task delays its sleep for branches that may still continue, in seconds.
+
+        The time counts from the end of the last step or wait.
+        """
         grace_s = GRACE_S if snapshot.busy() else 0.0
         if self._wakes.awake_s > grace_s and (cut_off := snapshot.cut_off()):
             # The handler's own event or queue is most likely served by a parked branch.
@@ -357,7 +364,7 @@ class Parking:
         self._check_soon()
 
     def expect_clean_up(self, branch: Branch) -> None:
-        """Makes `finish_clean_up` also wait for a branch that is cancelled separately from the handler."""
+        """Keeps the attempt open until a branch that has received the task's cancellation has cleaned up."""
         if self._root is not None and branch is not self._root:
             self._stopped.add(branch)
 
@@ -401,7 +408,8 @@ class Parking:
     def close(self) -> None:
         """Cancels the parked waits that remain after the handler has ended. Thread-safe.
 
-        If this object has unwound the handler, the handler's other branches are cancelled too.
+        If this object has ended the handler, for a sleep or a clean-up, the handler's other branches are
+        cancelled too.
         """
         self._is_closed = True
         if self._has_cancelled and self._root is not None:

@@ -8,11 +8,10 @@ from typing import Any, Final, NoReturn
 
 DYNAMIC: Final = "__getattr__"
 TEXT: Final = "__str__"
-"""Flags that describe the object for which a `Placeholder` stands.
+"""`DYNAMIC` and `TEXT` describe an object that could not be stored with a step's error.
 
-`DYNAMIC` means that the object's class has dynamic attributes, and `TEXT` that the object is a string or
-bytes. The flags are stored in the list of the object's omitted attributes, so that workers of version 0.5
-ignore them.
+`DYNAMIC` means that its class has ``__getattr__``, and `TEXT` that it is a string or bytes. Both flags are
+stored among the names of the object's attributes, where workers of version 0.5 ignore them.
 """
 
 
@@ -66,9 +65,9 @@ class Placeholder:
 
 
 class LostText(Placeholder):
-    """A placeholder for a string that was too long or too secret to store with a step's error.
+    """A placeholder for a string that was not stored with a step's error: a very long string, or a secret.
 
-    Any use of the string, even printing it, makes the task call the step again to get the real error.
+    If the handler needs the text, even to print it, the step is called again to get the real error.
     """
 
     def __repr__(self) -> str:

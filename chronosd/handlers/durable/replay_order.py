@@ -44,22 +44,22 @@ Each ``gather`` or ``TaskGroup`` needs two iterations to pass an outcome on.
 """
 
 _SHARE_OF_TIMEOUT: Final = 0.1
-"""The fraction of its timeout that an attempt may wait for late branches, to replay steps in order."""
+"""The fraction of the task's timeout that a replay may spend waiting to keep steps in their stored order."""
 
 _SHARE_OF_WAIT: Final = 0.5
-"""The fraction of the timeout of ``asyncio.wait`` that a replay may wait for late branches.
+"""How long a replay may hold back results inside ``asyncio.wait``, as a fraction of that call's timeout.
 
-Results are held back meanwhile, to keep their order. This timeout cancels nothing, so chronosd would not
-notice that the delay has made it expire.
+Results are held back to keep their stored order. If that made ``asyncio.wait`` time out, chronosd could not
+notice, because that timeout cancels nothing.
 """
 
 _NO_WAITING: Final = note_field("hurry")
 
 Past = Literal["none", "open", "ended", "repeated", "cancelled"]
-"""The state in which earlier attempts have left a call of a step or wait.
+"""How far earlier attempts got with a step or wait.
 
-``repeated`` means that the step has failed, but too little of its error is stored to replay it, so the step
-is called again.
+``none``: nothing is stored. ``open``: the wait has begun. ``ended``: it has a result or an error.
+``cancelled``: the handler cancelled it. ``repeated``: its error cannot be replayed, so the step runs again.
 """
 
 
@@ -84,16 +84,17 @@ class Turn:
     ) -> None:
         self._order, self.call, self.past, self.branch = order, call, past, branch
         self.overlaps = overlaps
-        """How many steps and waits had ended outside the handler's own branch when this one began.
+        """How many steps and waits had ended outside the handler's main coroutine when this `Turn` began.
 
-        This serves to detect concurrent calls.
+        This serves to detect concurrent steps and waits.
         """
         self.number = 0
         """The turn of the call's outcome, counted from 1; 0 if the call has no turn."""
         self.gather: object | None = None
         """Identifies the ``asyncio.gather`` that directly receives this step's or wait's result, if any.
 
-        It is None if the step or wait has failed, because an error ends a ``gather`` at once.
+        Results for the same ``gather`` need no pause between them. An error ends a ``gather`` at once, so its
+        timing matters, and this is None for it.
         """
         self.future: asyncio.Future[None] | None = None
         """The future on which the call waits for its turn; None if it has not had to wait."""
@@ -108,12 +109,13 @@ class Turn:
 class ReplayOrder:
     """Delivers the outcomes of an attempt's concurrent steps and waits in the order of their turns.
 
-    Turns apply in only one event loop, and calls in threads have none.
+    Turns apply in only one event loop. Steps and waits in threads have none.
 
     Args:
-        last: the highest turn that the task has used, even if that outcome no longer counts.
-        children: the waits whose child tasks may still run, keyed by name. A value is True if the handler may
-            cancel the wait in reaction to the last stored outcome.
+        last: the highest turn that earlier attempts have assigned.
+        children: the waits whose child tasks may still run, keyed by name. True means that the replay must
+            reach the wait before it delivers turn ``last``, whose outcome may make the handler cancel that
+            wait.
         notes: the names of the task's hash fields that are notes.
         store: writes hash fields without waiting.
     """
@@ -134,19 +136,22 @@ class ReplayOrder:
         for turn in self._stored.values():
             self._by_scope.setdefault(scope_of(turn.call.field), []).append(turn)
         self._pending: dict[float, Turn | None] = {turn.number: None for turn in self._stored.values()}
-        """The steps and waits whose outcomes the handler has yet to get, by turn number; None until ready."""
+        """The steps and waits whose outcomes the handler has yet to get, keyed by turn number.
+
+        A value is None until its step or wait has its outcome in this attempt.
+        """
         self._wait_turns = {
             name: last + (-1 if is_early and last else 1) * count / (len(children) + 1)
             for count, (name, is_early) in enumerate(children.items(), 1)
         }
-        """The turns that are reserved for waits whose children may still run, keyed by name.
+        """A reserved turn for each wait whose child may still run, until the replay reaches that wait.
 
-        Later outcomes are held back until the replay reaches these waits. The numbers are fractions, to fit
-        between other turns.
+        No later outcome may overtake the wait, or a failure could end its branch and leave the child running.
+        The keys are names. The turns are fractions, to fit between real turns.
         """
         self._pending |= dict.fromkeys(self._wait_turns.values())
         self._numbers = sorted(self._pending)
-        """A heap of the turns in `_pending`. It may also contain turns that were removed from `_pending`."""
+        """A heap of the turn numbers whose outcomes are yet to be delivered, plus some stale numbers."""
         self._waiting: set[Turn] = set()
         self._unfinished: dict[str, Turn] = {}
         self._begun = self._ended = 0
@@ -155,15 +160,15 @@ class ReplayOrder:
         self._task: Task[Any] | None = None
         self._handle: asyncio.Handle | None = None
         self._previous: Turn | None = None
-        """The step or wait whose outcome the handler has just received; None once the next may follow."""
+        """The step or wait whose outcome was delivered last; None once the handler has had time to get it."""
         self._highest = 0
         self._ahead: set[int] = set()
         """The turn numbers of the outcomes that the handler got out of order, to avoid a deadlock."""
         self.waited_s = 0.0
-        """The total seconds for which outcomes have waited for turns that the replay had not reached."""
+        """The seconds for which this replay has held back step results, to keep their stored order."""
         self._max_wait_s = 0.0 if _NO_WAITING in notes else math.inf
         self._grace_s = GRACE_S
-        """How many more seconds a replay waits for a late branch before it departs from the stored order."""
+        """How many more seconds to wait for a branch to reach the step that is next in the stored order."""
         self._shares_lock = self._has_warned = False
 
     def enter(self, call: Call, past: Past) -> Turn:
@@ -205,7 +210,7 @@ class ReplayOrder:
             self._drop_within(inner.call.field)
 
     def number(self, turn: Turn) -> int:
-        """Assigns a turn to a call's new outcome, and returns the turn; 0 if the call is not concurrent."""
+        """Numbers the outcome of a step or wait. Returns the turn number; 0 if nothing ran concurrently."""
         if not turn.number and self._is_concurrent(turn):
             turn.number = self._last = self._last + 1
         if turn.number:
@@ -257,10 +262,10 @@ class ReplayOrder:
         self._advance()
 
     def _repeat_without_waiting(self, turn: Turn) -> None:
-        """Repeats the attempt, because the handler has cancelled a step whose outcome was held back.
+        """Repeats the attempt, because the handler has cancelled a step whose outcome was being held back.
 
-        The outcome was waiting for a late branch, so the handler's time limit may have expired only for that
-        reason. Later attempts do not wait for late branches.
+        The replay delayed that outcome to keep the stored order, and the delay alone may have made an
+        ``asyncio.timeout`` expire. Later attempts give up the order instead of waiting.
         """
         if self._suspension.is_live and _NO_WAITING not in self._notes:
             self._store({_NO_WAITING: FORGOTTEN})
@@ -285,10 +290,10 @@ class ReplayOrder:
         return self._pending.get(self._first()) is None
 
     def _follows_at_once(self, turn: Turn) -> bool:
-        """Whether the handler may get a step's or wait's outcome without more event loop iterations.
+        """Whether the outcome of a step or wait may be delivered without a pause after the previous one.
 
-        That is so if the previous outcome has had time to reach the handler, or if both results go to the
-        same ``gather``, which hides their order.
+        The pause of a few event loop iterations keeps two outcomes from overtaking each other. It is not
+        needed if both go to the same ``gather``, which hides their order.
         """
         previous = self._previous
         return previous is None or (turn.gather is not None and turn.gather is previous.gather)
@@ -296,7 +301,7 @@ class ReplayOrder:
     def _advance(self) -> None:
         """Resumes the step or wait whose turn is next, if its outcome is ready.
 
-        Otherwise starts polling whether any branch can still produce that outcome.
+        Otherwise starts watching the branches, to skip that turn if none can reach it.
         """
         if not self._waiting or self._loop is None or self._loop.is_closed():
             return
@@ -319,10 +324,13 @@ class ReplayOrder:
         self._handle = reschedule(self._loop, self._handle, delay_s, callback, *args)
 
     def _watch(self, before_s: float, began_at: float, poll_s: float, earlier: Snapshot | None) -> None:
-        """Polls the branches while the next outcome in the stored order is missing.
+        """Polls until the replay reaches the step or wait whose turn is next.
 
-        Gives up once all branches are idle, or after a time limit. ``before_s`` is how long the attempt has
-        waited for previous outcomes.
+        Passes over that turn if no branch can continue, or after a time limit.
+
+        Args:
+            before_s: how long the attempt has waited for previous turns.
+            earlier: the previous poll's snapshot, if all branches were idle.
         """
         self._handle = None
         if not self._waiting or not self._is_next_missing():
@@ -358,17 +366,20 @@ class ReplayOrder:
             self._schedule(poll_s, self._watch, before_s, began_at, poll_s, snapshot if is_idle else None)
 
     def _may_get_lock(self, snapshot: Snapshot) -> bool:
-        """Whether a branch waits for a lock that an asyncio task outside the attempt seems to share."""
+        """Whether a branch waits for a lock that an unrelated asyncio task has held, and so may release."""
         locks = snapshot.locks()
         if locks and not self._shares_lock:
             self._shares_lock = is_held_elsewhere(locks, snapshot.awaited)
         return bool(locks) and self._shares_lock
 
     def _pass_over(self, *, is_overdue: bool) -> None:
-        """Stops waiting for the missing step or wait that is next in the stored order.
+        """Stops waiting for the step or wait whose turn is next, because the replay has not reached it.
 
-        If another step has just ended for the first time, its outcome goes ahead, also in later attempts.
-        Otherwise the missing turns are skipped. ``is_overdue`` tells whether time has run out.
+        If a step that is new in this attempt has ended, its outcome is delivered first, also in later
+        attempts. Otherwise the unreached turns are skipped.
+
+        Args:
+            is_overdue: True if a time limit has expired; False if no branch can continue.
         """
         if self._first() in self._wait_turns.values():
             before = math.ceil(self._first())

@@ -43,24 +43,24 @@ _log = logging.getLogger("chronosd.worker")
 MAX_ERROR_BYTES: Final = 64 * 1024
 MAX_ERRORS_BYTES: Final = 2 * 1024 * 1024
 MAX_ERRORS: Final = 1000
-"""Three limits for a task's stored step errors, which do not count towards the limit for results.
+"""The limits for a task's stored step errors. These are separate from the limit for results.
 
 `MAX_ERROR_BYTES` limits one error, `MAX_ERRORS_BYTES` their total size, and `MAX_ERRORS` their number.
 """
 
 _BODIES_BYTES: Final = MAX_ERRORS_BYTES // 4
 _DETAILS_BYTES: Final = MAX_ERRORS_BYTES // 2
-"""Two thresholds for the total size of a task's stored errors, beyond which new errors lose detail.
+"""`_BODIES_BYTES` and `_DETAILS_BYTES` make room for more errors, by storing later ones in less detail.
 
-Beyond `_BODIES_BYTES`, an error loses its long HTTP body. Beyond `_DETAILS_BYTES`, it also loses its stack
-and long strings. More errors then fit.
+Once a task's errors exceed the first size in total, new errors lose their long HTTP bodies. Beyond the
+second, they also lose their stacks and long strings.
 """
 
 _WARNED: Final = note_field("warned")
 _ACTED_ON: Final = b'{"acted":true}\n'
-"""The value that replaces a stored error to which the handler may have reacted with another step.
+"""The value that erases a step's stored error, if the handler may have compensated for that error.
 
-As with `FORGOTTEN`, the next attempt calls the step again, but it logs a warning.
+The next attempt calls the step again, and logs a warning.
 """
 
 _MAX_LINKS: Final = 5000
@@ -90,7 +90,7 @@ class _Raised:
 
     field: str
     source: object
-    """The `Call` of the step or wait that has raised; for a failed child task, the exception itself.
+    """The object by which this record is found: the step's or wait's `Call`, or a failed child's exception.
 
     A step's exception is not kept, because its frames may use much memory.
     """
@@ -122,34 +122,41 @@ class StepErrors:
         self._size = sum(map(len, self._stored.values()))
         self._counts: Counter[tuple[str, str]] = Counter()
         self._raised: dict[int, _Raised] = {}
-        """The records of the exceptions of this attempt's steps and waits, keyed by ``id(record.source)``."""
+        """A record of each exception that a step or wait has raised in this attempt.
+
+        The key is the `id` of the `Call` that has raised, or of a failed child's exception.
+        """
         self._unhandled: list[_Raised] = []
         self._latest: tuple[BaseException, Call] | None = None
-        """The latest error of a step and its call, to recognise the error even without its traceback."""
-        self._begun: dict[Hashable, int] = {}
-        """How many exceptions had been recorded when each call site last began a step.
+        """The latest exception of a step, and that step's `Call`.
 
-        This shows whether a step has begun after a given error. The key None stands for ``task.run`` and
-        ``task.first``.
+        Other exceptions are matched to their steps only by their tracebacks, which may get lost.
+        """
+        self._begun: dict[Hashable, int] = {}
+        """For each place in the code that calls a step, the count of exceptions when it last did so.
+
+        This shows whether a step has begun after a given error. ``task.run`` and ``task.first`` have no
+        recorded place, and share the key None.
         """
         self._is_full = False
         self._has_warned = _WARNED in fields
         self._repeated: set[str] = set()
         self._reached: set[str] = set()
-        """The hash fields of the stored errors whose calls this attempt has reached."""
+        """The hash fields of the stored errors that this attempt's replay has come to."""
         self._abandoned: set[str] = set()
         self.reopened: dict[str, bytes] = {}
-        """The hash fields that reset the waits whose children have failed with an unhandled error.
+        """The hash fields that let a rerun wait again for failed children, unless a failure was handled.
 
-        They are stored when the task is archived, so that ``task run`` waits for those children again. All
-        `SubtaskFailed` errors of the attempt carry this one dict, because ``gather`` raises only the first.
+        They are written when the task is archived. All `SubtaskFailed` errors of the attempt share this dict,
+        so it does not matter which of them ``gather`` raises.
         """
 
     def begin(self, name: str, outer_field: str) -> Call:
         """Returns the `Call` for a step or wait that is beginning.
 
-        The calls of each name are numbered, so that each has its own hash field for an error. Calls inside
-        the step ``outer_field`` are numbered separately, because a replay may skip that step's function.
+        A failed step may be called again under its name, so the calls are numbered, and each gets its own
+        hash field for an error. ``outer_field`` is that field of the enclosing step, if any. Nested steps are
+        numbered separately, because a replay may skip them.
         """
         scope = scope_within(outer_field)
         self._counts[scope, name] += 1
@@ -175,17 +182,20 @@ class StepErrors:
         return "ended" if "raised" in form else "cancelled" if "cancelled_after" in form else "repeated"
 
     def cancelled_after(self, call: Call) -> float | None:
-        """Returns how many seconds a step or wait had run when an earlier attempt cancelled it, or None."""
+        """Returns the seconds after which the handler cancelled this step or wait in an earlier attempt.
+
+        Returns None if the handler did not.
+        """
         after_s: float | None = self._form(call.field).get("cancelled_after")
         return after_s
 
     def replay(self, call: Call, call_site: Hashable, repeat: Callable[[Call, bytes], NoReturn]) -> None:
-        """Raises the error that an earlier attempt got from this call, if it is stored and can be rebuilt.
+        """Raises the error that an earlier attempt got from this step, if it is stored and can be rebuilt.
 
         Args:
-            call_site: the step's call site, from `call_site_of`.
-            repeat: called if the handler later needs more of the error than was stored. It must overwrite the
-                error with the given bytes and end the attempt, so that the step is called again.
+            call_site: the lines of code that call the step, to group the errors of one loop.
+            repeat: called if the handler reads an attribute of the error that was not stored. It must store
+                the given bytes and end the attempt, so that the step is called again.
         """
         form = self._form(call.field)
         if form:
@@ -239,11 +249,11 @@ class StepErrors:
         return {_WARNED: FORGOTTEN}
 
     def has_left_path(self, call: Call) -> bool:
-        """Whether a step's success contradicts what an earlier attempt did after that step had failed.
+        """Whether a step's success sends the replay down another path than an earlier attempt took.
 
-        A failed step is called again if its error cannot be replayed. Its success is a contradiction if the
-        handler had reacted to the error with another step or a child. A polling loop that repeats the failed
-        call is exempt, because it merely gets its result sooner.
+        This concerns a step that is called again because its error could not be replayed. The paths differ if
+        the handler had responded to that error with another step or a child. They do not differ in a polling
+        loop, which merely gets its result sooner.
         """
         form = self._form(call.field) if call.field in self._repeated else {}
         if not form.get("acted"):
@@ -263,11 +273,13 @@ class StepErrors:
     def record(
         self, call: Call, error: Exception, call_site: Hashable, turn: int, called: int
     ) -> bytes | None:
-        """Records the error that a step has raised, and returns the value to store for it, if any.
+        """Records the error that a step has raised, and returns the JSON to store for it.
+
+        Returns None if the task has too many errors, or if an earlier error here could not be replayed.
 
         Args:
-            call_site: the step's call site, from `call_site_of`.
-            turn: the error's turn among concurrent outcomes, or 0.
+            call_site: the lines of code that call the step.
+            turn: the error's turn; 0 if the step was not concurrent.
             called: the `fingerprint` of the step's function and arguments.
         """
         self._note(call.field, call, "error", call_site)
@@ -306,14 +318,14 @@ class StepErrors:
         return self._admitted(call, _encoded({"error": "cancelled", "cancelled_after": round(after_s, 3)}))
 
     def note_abandoned(self, name: str) -> None:
-        """Records that the handler has continued without the child of this cancelled wait."""
+        """Records that the wait ``name`` was cancelled, and that the handler goes on without its child."""
         self._abandoned.add(name)
 
     def record_child(self, field: str, error: BaseException, reopened: bytes) -> None:
-        """Records that a child task has failed. The wait for the child stores the failure in ``field``.
+        """Records that a child task has failed. ``field`` is the hash field of the wait for that child.
 
-        ``reopened`` is that field's value without the failure. It is written back if the handler does not
-        handle the failure, so that ``task run`` waits for the child again.
+        ``reopened`` is the wait's state without the failure. If the handler does not handle the failure, that
+        state is restored, so that a rerun waits for the child again.
         """
         self.reopened[field] = reopened
         self._note(field, error, "child")
@@ -356,10 +368,10 @@ class StepErrors:
         return bool(raw)
 
     def note_reaction(self, call_site: Hashable) -> dict[str, bytes]:
-        """Records that the handler reacts to step errors, by beginning another step or a child task.
+        """Marks the step errors that are being handled as *acted on*, since a new step or child begins.
 
-        This applies to the errors of the open ``except`` and ``finally`` blocks. Repeating the failed steps
-        may be harmful afterwards. Returns the hash fields to store.
+        A step in an ``except`` or ``finally`` block may compensate for the failure, so retrying the failed
+        step deserves a warning. Returns the hash fields to store.
         """
         if not self._raised:
             return {}
@@ -377,10 +389,11 @@ class StepErrors:
         return fields
 
     def note_progress(self, root: object) -> None:
-        """Marks the current branch's step errors as handled, once it has finished a step or reached a wait.
+        """Marks a branch's step errors as handled, when the branch finishes a later step or reaches a wait.
 
-        A retry usually replays handled errors, instead of calling their steps again. In the handler's own
-        branch, ``root``, this also marks the errors of finished branches, as collected by ``gather``.
+        A retry usually replays handled errors, instead of calling their steps again. ``root`` is the
+        handler's own branch. It also handles the errors of finished branches, which it may have received from
+        ``gather``.
         """
         if not self._unhandled:
             return
@@ -397,7 +410,7 @@ class StepErrors:
         self.reopened.pop(raised.field, None)
 
     def _in_hand(self) -> set[_Raised]:
-        """Returns the step and wait errors that the open ``except`` or ``finally`` blocks are handling."""
+        """Returns the errors of steps and waits that an ``except`` or ``finally`` block is now handling."""
         errors = _linked(sys.exception(), lambda _: False) if self._raised else ()
         return {raised for error in errors for raised in self._origins(error)}
 
@@ -416,7 +429,7 @@ class StepErrors:
         return [raised for raised in self._origins(error) if raised.origin != "cancellation"]
 
     def failures_behind(self, error: BaseException) -> list[BaseException]:
-        """Returns the errors of steps and child tasks among ``error`` and its chain of causes.
+        """Searches an exception and its causes, and returns those that a step or a child task has raised.
 
         The causes of a ``CancelledError`` or `Interrupted` are not searched.
         """
@@ -429,10 +442,10 @@ class StepErrors:
         return {raised.field.partition(" ")[2] for raised in origins}
 
     def repeats_acted_on(self, error: BaseException, forgotten: Mapping[str, bytes]) -> bool:
-        """Whether running the task again would repeat a failed step that the handler has reacted to.
+        """Whether another attempt would repeat a failed step that the handler may have compensated for.
 
-        ``error`` has ended this attempt. ``forgotten`` has the hash fields of the step errors that are erased
-        for the next attempt.
+        That is assumed if the handler has begun a step or child in response to the failure. ``error`` has
+        ended this attempt, and ``forgotten`` has the hash fields of the steps that would be repeated.
         """
         if any(self._form(field).get("acted") for field in forgotten):
             return True
@@ -442,10 +455,10 @@ class StepErrors:
         return any(raised.field in forgotten and self._is_followed(raised) for raised in origins)
 
     def forget(self, error: BaseException | None) -> dict[str, bytes]:
-        """Returns the hash fields that erase the step errors which may have caused an attempt's failure.
+        """Chooses the step errors that may have caused a failure, so that the retry repeats their steps.
 
-        The retry then calls those steps again. ``error`` is the exception with which the attempt has failed;
-        None if it has timed out.
+        Returns hash fields to store, which overwrite those errors. ``error`` is the exception with which the
+        attempt has failed; None if it has timed out.
         """
         all_raised = list(self._raised.values())
         causes = _linked(error, lambda error: bool(self._failures(error)))
@@ -473,11 +486,11 @@ class StepErrors:
         }
 
     def _collected_with(self, fatal: set[_Raised]) -> set[_Raised]:
-        """Returns the step errors that the handler has collected together with a ``fatal`` one.
+        """Returns the step errors that a loop has caught along with one of the ``fatal`` errors.
 
-        A fatal error has ended the attempt, as with ``raise errors[0]`` after a ``for`` loop. Errors belong
-        together if their steps have the same call site. An error is not collected if its ``except`` block has
-        begun a step or child.
+        A loop may gather its errors in a list, and later end the attempt with ``raise errors[0]``. The retry
+        should then repeat all those steps. An error is left out if its ``except`` block has begun a step or
+        child.
         """
         errors = (raised for raised in self._raised.values() if raised.origin == "error")
         collected = {raised for raised in errors if raised.is_handled and not raised.is_acted_on}
@@ -485,7 +498,7 @@ class StepErrors:
         return {raised for raised in collected if raised.call_site in call_sites}
 
     def _is_followed(self, raised: _Raised) -> bool:
-        """Whether a step or child has begun since an error, except at the failed step's own call site."""
+        """Whether the handler has begun a child, or a step elsewhere in its code, since this step error."""
         begun = self._begun.items()
         return any(noted > raised.number for call_site, noted in begun if call_site != raised.call_site)
 
@@ -498,12 +511,12 @@ class StepErrors:
 
 
 def scope_within(outer_field: str) -> str:
-    """Returns a checksum of an outer step, for the hash fields of its nested calls; empty without one."""
+    """Returns the tag for the hash fields of steps nested in the step ``outer_field``, if any."""
     return f"{zlib.crc32(outer_field.encode()):x}." if outer_field else ""
 
 
 def scope_of(field: str) -> str:
-    """Extracts the outer step's checksum from a nested call's hash field; empty if it is not nested."""
+    """Returns the tag in a nested step's or wait's hash field that identifies its outer step; else empty."""
     scope, dot, _ = field.partition(" ")[0].removeprefix(error_field("", "").rstrip(" ")).rpartition(".")
     return scope + dot
 

@@ -49,7 +49,7 @@ _log = logging.getLogger("chronosd.worker")
 
 CURSOR_S = 0.02
 PROGRESS_S = 1.0
-"""The maximum delays before ``task.cursor`` and ``task.progress`` are written to Redis, in seconds.
+"""`CURSOR_S` and `PROGRESS_S` are how long a cursor and a progress report may stay unwritten, in seconds.
 
 A crash loses only the updates of that period. The writes are delayed because loops set these values for every
 row.
@@ -84,7 +84,7 @@ class Steps:
         self.max_payload = 0
         """The setting ``max_payload``, in bytes.
 
-        If it exceeds `MAX_RESULT_BYTES`, it is the limit for a step's result, as it is for a child's result.
+        The size limit of a step's result is this value or `MAX_RESULT_BYTES`, whichever is larger.
         """
         self._has_warned_of_progress = False
         self._type_problems: set[str] = set()
@@ -182,10 +182,10 @@ class Steps:
                 raise
 
     async def _outcome_in_turn(self, step: _Step, work: Work, turn: Turn) -> tuple[bytes, str]:
-        """Runs or replays an awaited step, and waits until it is the turn of the step's outcome.
+        """Runs or replays an async step, waits for its turn, and then returns its result or raises its error.
 
-        Then raises the step's error, or returns the JSON of its result and a reason to archive the task,
-        which is usually empty (see `_encoded`).
+        Returns the result's JSON and an error message. The message is empty unless encoding has changed the
+        result, which archives the task.
         """
         ledger, call, field, store = self.ledger, turn.call, Field.STEP + step.name, self._store
         try:
@@ -231,16 +231,16 @@ class Steps:
     def _must_verify(self, store: Store, call: Call) -> bool:
         """Whether the attempt must write to Redis before it calls or replays a step.
 
-        Before a step's function is called, the write verifies that the attempt still owns the task. Before a
-        replay with ``redis.confirm``, it waits until replicas or the disk have the stored results.
+        A new step needs recent proof that the attempt still owns the task. With ``redis.confirm``, a replay
+        needs proof that replicas or the disk have the stored results. A write provides both.
         """
         return not (store.may_replay if Field.STEP + call.name in self._fields else store.is_verified)
 
     def _encoded_error(self, call: Call, error: Exception, step: _Step, turn: Turn | None) -> bytes | None:
-        """Registers a step's error in memory, and returns the JSON to write to Redis, if any.
+        """Records a step's error for later replays, and returns the JSON to write to Redis, if any.
 
-        Errors are ignored while the attempt is ending. So is the failure of a child task, which the wait for
-        that child stores.
+        Nothing is recorded while the attempt is ending. A child's failure is not recorded here either,
+        because the wait for that child stores it.
         """
         if not self.ledger.is_live or isinstance(error, SubtaskFailed):
             return None
@@ -266,11 +266,12 @@ class Steps:
             ledger.refuse(step.name, error)
 
     def _encoded(self, step: _Step, work: Work, value: Any) -> tuple[bytes, str]:
-        """Encodes a step's result. Returns its JSON, and a reason to archive the task, usually empty.
+        """Encodes a step's result. Returns its JSON, and an error message that is normally empty.
 
-        There is a reason if JSON has changed the result, by turning dict keys into strings. The JSON is still
-        to be stored, even if it does not fit the return type, so that a rerun does not repeat the step. A
-        result that cannot be encoded archives the task at once.
+        The message is set if encoding has changed the result, as by turning dict keys into strings. The
+        caller then archives the task, but stores the JSON first, so that a rerun does not repeat the step.
+        For the same reason, a result need not fit its type here. A result that cannot be encoded archives the
+        task at once.
         """
         if work.is_cut_short:  # the function has swallowed the exception that ends the attempt
             self.ledger.suspension.check()
@@ -289,7 +290,10 @@ class Steps:
         return raw, refusal
 
     def sleep(self, name: str, delay: str | float | timedelta) -> Awaitable[None]:
-        """Implements `chronosd.Task.sleep`, which must call it directly."""
+        """Implements `chronosd.Task.sleep`.
+
+        Only that method may call this one, because the handler's frame must be exactly two levels up.
+        """
         return self.waits.sleep(name, delay, caller=sys._getframe(2))
 
     @property
@@ -318,12 +322,12 @@ class Steps:
             self._store.store_soon({Field.PROGRESS: raw}, PROGRESS_S)
 
     def check_finished(self) -> None:
-        """Checks that a handler that has returned has done all its work.
+        """Checks that a handler that has returned may count as successful.
 
         Raises:
             Sleep: the handler has swallowed a sleep, or has not awaited one.
             SkipRetry: the handler has not awaited a step, which was therefore never called.
-            Interrupted: the task was woken only to clean up.
+            Interrupted: the task is cancelled, and this attempt ran only for its clean-up.
         """
         self.ledger.suspension.check()
         if self.ledger.clean_up.is_cancelled and not self.ledger.clean_up.is_in_place:
@@ -334,16 +338,16 @@ class Steps:
         self.ledger.suspension.close()
 
     def time_out(self) -> None:
-        """Makes the retry of a timed-out attempt call its failed steps again. Thread-safe.
+        """Erases a timed-out attempt's step errors, so that the retry repeats those steps. Thread-safe.
 
-        Errors that the handler has already handled stay stored, and are replayed.
+        An error stays stored if the handler has since finished another step or reached a wait.
         """
         self.ledger.store_soon(self.ledger.errors.forget(None))
 
     def end(self, error: BaseException) -> Outcome | None:
         """Ends the attempt after its handler has raised.
 
-        Returns the outcome, or None if the steps do not affect it.
+        Returns the attempt's outcome if steps or waits determine it, as for a sleep. Otherwise returns None.
         """
         return endings.end(self.ledger, error)
 

@@ -121,9 +121,9 @@ def _encode_body(response: Any, longest: int) -> _Form:
 
 
 def _encode_decoding(response: Any, body: _Form, encode_error: _EncodeError) -> _Form:
-    """Encodes whether ``response.json()`` can decode the stored body, or which error it raises.
+    """Returns the JSON entries that let a replayed HTTP error imitate ``response.json()``.
 
-    The error is stored because each library has its own error for invalid JSON.
+    If ``body`` is invalid JSON, they include the exception, because each library has its own.
     """
     if type(vars(response).get("_content")) is not bytes or (text := _text_of(body)) is None:
         return {}
@@ -151,7 +151,7 @@ def _encode_part(part: Any) -> list[str]:
 
 
 def _serves_items(response: Any, data: Any) -> bool:
-    """Whether ``response[key]`` and ``response.get(key)`` return the items of the decoded body ``data``."""
+    """Whether an HTTP response can be indexed like the dict ``data``, which is its decoded body."""
     if type(data) is not dict or not all(hasattr(type(response), name) for name in ("__getitem__", "get")):
         return False
     return all(response[key] is item and response.get(key) is item for key, item in data.items())
@@ -178,7 +178,10 @@ def rebuild_http(
 
 
 class _Headers(Placeholder):
-    """Stands in for a replayed error's HTTP headers. It has all names, but only the harmless values."""
+    """Stands in for a replayed error's HTTP headers.
+
+    It knows all names, but only a few values, such as ``Retry-After``, because others may hold credentials.
+    """
 
     def __init__(self, placeholder: Placeholder, form: _Form) -> None:
         vars(self).update(vars(placeholder))

@@ -42,10 +42,9 @@ from chronosd.task import Task, running_task
 _log = logging.getLogger("chronosd.worker")
 
 _UNWIND_S: Final = 0.5
-"""How long a task that goes to sleep waits for its cancelled branches to unwind, in seconds.
+"""How long a task that goes to sleep waits for its cancelled branches to end, in seconds.
 
-A slower branch might still call a step in ``finally``, so cancelling the sleeping task then runs its
-clean-up.
+A slower branch may yet reach a step in a ``finally`` block, so the task then counts as having a clean-up.
 """
 
 
@@ -71,13 +70,16 @@ class Suspension:
         """Whether another attempt would follow a timeout of this one."""
         self._working: set[Work] = set()
         self.outcome: Outcome | None = None
-        """The outcome of a frozen attempt; None before the freeze, or if an interruption has frozen it."""
+        """The outcome of a frozen attempt, such as a sleep.
+
+        It is None before the freeze. It stays None if the cause is an interruption, such as a timeout.
+        """
         self.is_over = False
         """Whether the handler has returned or raised. Branches that it has left behind may still run."""
         self.refusal: SkipRetry | None = None
         """The error that archives the task, if the attempt is frozen because a step's result is unusable."""
         self.branch_errors: list[BaseException] = []
-        """The errors with which cancelled branches have ended their clean-up. `wind_up` sets them."""
+        """The exceptions that the handler's other branches have raised while handling their cancellation."""
         self.was_stopped = False
         """Whether the worker had already interrupted the attempt when the attempt was frozen."""
         self._ending: BaseException | None = None
@@ -94,7 +96,10 @@ class Suspension:
 
     @property
     def is_live(self) -> bool:
-        """Whether nothing has ended the attempt, so that any cancellation comes from the handler itself."""
+        """Whether the attempt is running normally: it is not frozen, ended or interrupted by the worker.
+
+        Only then does a ``CancelledError`` come from the handler.
+        """
         return not (self.is_frozen or self.is_over or self._stopped_by)
 
     @property
@@ -105,7 +110,7 @@ class Suspension:
     def _is_lost(self) -> bool:
         """Whether another worker has taken over the task.
 
-        Unlike `_stopped_by`, this is also set for a handler in a pool thread, which the worker cannot stop.
+        This is True even if the worker cannot interrupt the handler, as with a sync handler in a thread pool.
         """
         return self.store is not None and self.store.is_lost
 
@@ -129,10 +134,10 @@ class Suspension:
         raise self._freeze([sleep, *parked])
 
     def linger(self, work: Work, sleep: Sleep) -> None:
-        """Blocks the thread of the unfinished wait ``work``, while other threads may still make progress.
+        """Blocks a sync wait for a moment, so that the handler's other threads can finish their steps.
 
-        Returns when it is time to check again whether the wait is over. If none of the handler's other
-        threads can continue, ends the attempt with ``sleep`` instead.
+        Returns when it is time to check again whether the wait is over. If no other thread can continue, the
+        attempt ends instead, and the task sleeps as ``sleep`` describes.
         """
         poll_at = time.monotonic() + min(EVENT_POLL_S, sleep.delay_s)
         self._lingering[work] = sleep
@@ -160,7 +165,8 @@ class Suspension:
     def postpone(self, name: str, retry: RetryIn) -> NoReturn:
         """Ends the attempt at the step or wait ``name``. The task runs again after the delay of ``retry``.
 
-        The handler is unwound with a `Sleep`, because it could mistake ``retry`` for an error of that call.
+        This raises a `Sleep` exception. If it raised ``retry``, the handler might catch that as the step's
+        own error.
         """
         self.interrupt_if_waiting()
         if self._ending is None:
@@ -173,10 +179,10 @@ class Suspension:
         raise self._freeze([])
 
     def refuse(self, name: str, refusal: SkipRetry) -> NoReturn:
-        """Ends the attempt at the step ``name``, and makes its outcome archive the task with ``refusal``.
+        """Ends the attempt at the step ``name``. The task is archived with the error ``refusal``.
 
-        A `Sleep` is raised merely to unwind the handler, which could mistake ``refusal`` for the step's own
-        error.
+        This raises a `Sleep` exception. If it raised ``refusal``, the handler might catch that as the step's
+        own error.
         """
         if self._ending is None:
             self.refusal = refusal
@@ -184,10 +190,11 @@ class Suspension:
         raise self._freeze([])
 
     async def hold_refused(self, work: Work, ending: Sleep) -> None:
-        """Parks the current branch if the task is to be archived, as for a result that cannot be stored.
+        """Parks the current branch if chronosd is about to archive the task, as for an unstorable result.
 
-        If the branch raised ``ending`` at once, ``gather`` might return that exception to the handler as a
-        value. Instead, the running steps of other branches finish, and then the handler is cancelled.
+        ``ending`` is the exception that ends the attempt. The branch must not raise it yet, because
+        ``gather`` could hand it to the handler as a value. The handler is cancelled once the other branches
+        have finished their steps.
         """
         root, loop = self.root, asyncio.get_running_loop()
         if (
@@ -212,10 +219,11 @@ class Suspension:
         self.interrupt((Interrupted if self.root is None else asyncio.CancelledError)(reason))
 
     def refuse_if_stopped(self, name: str) -> None:
-        """Freezes an attempt that the worker has interrupted, if another attempt will continue the task.
+        """Refuses the step or wait ``name``, if the attempt is interrupted and another will follow.
 
-        This is called before each step or wait, because a step in ``finally`` could undo work that the next
-        attempt needs. Until that call, the handler can still set ``task.cursor``, or return.
+        A step in ``finally`` could undo work that the next attempt needs. This only freezes the attempt, and
+        the caller raises. Before its next step or wait, an interrupted handler can still set ``task.cursor``,
+        or return.
         """
         self.interrupt_if_waiting()
         if not self.task_goes_on or self.outcome is not None:
@@ -237,7 +245,8 @@ class Suspension:
     def _note_stop(self) -> None:
         """Tells `clean_up`, once, which steps and waits were running when the worker interrupted the attempt.
 
-        This is called just before any step or wait begins or raises, while the same ones are still running.
+        This is called before a step or wait begins or raises, because either changes the set of running
+        steps.
         """
         if self._has_noted_stop or not self._stopped_by:
             return
@@ -246,9 +255,9 @@ class Suspension:
         self.clean_up.note_stop([work.name for work in working], around)
 
     def detect_clean_up(self) -> None:
-        """Checks whether the callers of a step or wait mention a class such as ``CancelledError``.
+        """Sets `CleanUp.is_named` if the code that calls a step or wait seems to have a clean-up.
 
-        If so, the handler may have a clean-up.
+        The sign is that the code mentions ``CancelledError`` or ``Interrupted``.
         """
         if self.clean_up.is_named:
             return
@@ -259,9 +268,9 @@ class Suspension:
             self.clean_up.is_named = True
 
     async def inspect_open_blocks(self) -> None:
-        """Looks for a clean-up in the ``async with`` blocks around the current wait.
+        """Marks the task as having a clean-up if an ``async with`` block around the current wait has one.
 
-        A clean-up is assumed if an ``__aexit__`` method mentions a class such as ``CancelledError``. This
+        The sign is that the code of its ``__aexit__`` mentions ``CancelledError`` or ``Interrupted``. This
         yields to the event loop, because only a suspended branch shows its open blocks.
         """
         branches = filter(None, [asyncio.current_task()])
@@ -273,17 +282,16 @@ class Suspension:
         await asyncio.sleep(0)
 
     def note_stop_before(self, name: str) -> None:
-        """Records that sync code gets the task's cancellation at the start of the step or wait ``name``."""
+        """Records that the task's cancellation is about to be raised in the sync step or wait ``name``."""
         outer = enclosing_work(self._working)
         self.clean_up.note_stop_before(name, [member.name for member in outer.lineage()] if outer else [])
 
     def interrupt_if_waiting(self) -> None:
-        """Freezes an interrupted attempt if its clean-up has to be left to the next attempt.
+        """Freezes an attempt that the worker has interrupted at a point where no clean-up may begin.
 
-        There are two such cases:
-
-        - The task was cancelled while the handler was in a wait, or was still replaying steps.
-        - The attempt was started to clean up, and is interrupted before the clean-up has begun.
+        That is so if the task was cancelled during a wait or a replay. It is also so if a cancelled task is
+        interrupted again while it replays towards its clean-up. The next attempt then cleans up from the
+        right point, and can survive a crash.
         """
         if self.is_frozen or not (stopped_by := self._stopped_by):
             return
@@ -296,7 +304,10 @@ class Suspension:
         self._predict_clean_up(unfinished)
 
     def _predict_clean_up(self, working: Iterable[Work]) -> None:
-        """Guesses whether a frozen handler has a clean-up, from its code and its running steps and waits."""
+        """Marks the task as having a clean-up if its frozen handler mentions ``CancelledError`` or the like.
+
+        A step or wait in another branch has the same effect.
+        """
         # Other branches may unwind after the attempt has ended.
         has_branches = self.root is not None and any(work.branch is not self.root for work in working)
         self.clean_up.is_needed |= has_branches or names_cancellation(_calling_frames())
@@ -311,7 +322,7 @@ class Suspension:
             parking.loop.call_soon_threadsafe(parking.poll_again, context=Context())
 
     def expect_clean_up(self, branch: Branch | None) -> None:
-        """Makes the attempt wait until a branch that has got the task's cancellation has cleaned up."""
+        """Keeps the attempt open until ``branch`` has finished its clean-up. Does nothing for None."""
         if branch is not None and self.root is not None and self.root.get_loop() is branch.get_loop():
             self._parking_of(branch.get_loop()).expect_clean_up(branch)
 
@@ -327,12 +338,14 @@ class Suspension:
         return cancelled
 
     async def wind_up(self) -> None:
-        """After the handler has ended, gives its cancelled branches time to finish their clean-up.
+        """After the handler has ended, waits for its cancelled branches to run their ``finally`` blocks.
 
-        They may still be running, because a cancelled ``gather`` ends with its first branch, and
-        ``asyncio.wait`` cancels no branch. Before a sleep, this waits only briefly, to see whether their
-        ``finally`` blocks call steps. No clean-up is awaited if the worker has interrupted the attempt and
-        another will follow, because the process may be about to exit.
+        Branches can outlive the handler, because a cancelled ``gather`` ends with its first branch, and
+        ``asyncio.wait`` cancels none.
+
+        If the task is going to sleep, the wait is brief, and only reveals whether the task has a clean-up. If
+        the attempt was interrupted and another will follow, no clean-up is awaited, because the process may
+        be about to exit.
         """
         if isinstance(sys.exception(), GeneratorExit):
             return
@@ -353,9 +366,9 @@ class Suspension:
         self.branch_errors = [] if self.is_frozen else parking.errors
 
     async def park(self, work: Work, sleep: Sleep) -> None:
-        """Suspends the current branch until it is time to check again whether its wait is over.
+        """Suspends the current branch until it is time to check again whether the wait ``work`` is over.
 
-        Raises if the attempt ends first.
+        If the attempt ends first, raises the exception that ends it.
         """
         self.check()
         if self.is_over:
@@ -372,7 +385,7 @@ class Suspension:
         return self._parking
 
     def snapshot(self, task: Task[Any] | None, held: Iterable[Branch]) -> Snapshot:
-        """Returns a `Snapshot` of the attempt's branches in the running loop. ``held`` count as parked."""
+        """Returns a `Snapshot` of the attempt's branches, which treats the ``held`` branches as parked."""
         parking = self._parking
         is_own = parking is not None and parking.loop is asyncio.get_running_loop()
         return Snapshot(task, self.root, {*held, *(parking.branches if parking and is_own else ())})
@@ -410,11 +423,11 @@ class Suspension:
             parking.close()
 
     def shorten(self) -> dict[str, bytes]:
-        """Completes the outcome of an attempt that ends in a sleep. Call this after `close`.
+        """Finalizes the sleep with which the attempt has ended, if any. Call this after `close`.
 
-        The outcome gets a note on whether the task has a clean-up. If another branch or thread might have
-        continued, the sleep is shortened to give it another chance. Returns any hash fields to store, which
-        count such shortened sleeps.
+        The sleep is shortened if it has cut off another branch or thread, so that this work soon continues. A
+        note is also attached, which tells whether the task has a clean-up. Returns the hash fields that count
+        the shortened sleeps.
         """
         if not isinstance(self.outcome, Sleeping):
             return {}
@@ -479,10 +492,10 @@ def _calling_frames() -> Iterator[FrameType]:
 def _combined(sleeps: list[Sleep]) -> tuple[Sleep, Wait]:
     """Combines the sleeps of concurrent waits into one `Sleep`, which ends with the earliest.
 
-    Also returns the state of the *main* wait, whose name the `Sleep` gets. If all waits are timers, the
-    earliest is the main wait. Its result is stored in advance, so that an operator can end it by waking the
-    task. Otherwise a wait for a child is preferred: earlier versions wake a task only for the main wait, and
-    a signal might be sent only after the child has ended.
+    Also returns the state of the *main* wait, whose name the `Sleep` gets. If all waits are timers, that is
+    the earliest timer, and an operator can end it by waking the task. Otherwise a wait for a child is
+    preferred. Earlier versions wake a task only for its main wait, and a signal may depend on the child's
+    end.
     """
     sleeps = [member for sleep in sleeps for member in (sleep, *sleep.others)]  # a race, and its options
     events = [sleep for sleep in sleeps if sleep.wait.has_event]

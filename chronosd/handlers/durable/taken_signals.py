@@ -20,9 +20,9 @@ class TakenSignals:
     def __init__(self, results: Mapping[str, bytes], waits: Mapping[str, Wait]) -> None:
         self._results = results
         self._owners: dict[tuple[str, int], str] = {}
-        """The hash field of the step that has taken each signal value, keyed by signal and position."""
+        """The hash field of the wait that has got the n-th value sent to a signal, by ``(signal, n)``."""
         self._lowest: dict[str, int] = {}
-        """For each signal, the number of the value at which the search for an unread value starts."""
+        """For each signal's list of values, a position before which all values have been received."""
         self.releases = 0
         """How often a signal's value has become unread again, because its wait was cancelled."""
         for field, raw in list(results.items()):

@@ -57,7 +57,7 @@ class Unawaited:
         return None
 
     def _is_waiting(self, name: str) -> bool:
-        """Whether the coroutine of a step or wait has neither started, nor been closed by a cancellation."""
+        """Whether the coroutine for the step or wait ``name`` is still unstarted, and not closed."""
         return inspect.getcoroutinestate(self._coroutines[name]) == inspect.CORO_CREATED
 
     def check(self) -> Sleep | None:

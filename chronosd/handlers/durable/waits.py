@@ -51,7 +51,10 @@ As with a step, this uses up no retry.
 
 
 _Poll = Callable[[Turn | None], Calls[None]]
-"""A function that polls a wait once, and stores its result with its turn, or else raises `Sleep`."""
+"""A function that checks once whether a wait is over.
+
+If so, it stores the wait's result together with the given turn. If not, it raises `Sleep`.
+"""
 
 
 class Waiting(NamedTuple):
@@ -67,12 +70,15 @@ class Waiting(NamedTuple):
     verify: Callable[[bytes], Calls[None]] | None = None
     """Checks the JSON of a result that an earlier attempt has stored, before it is replayed."""
     clean_up: Callable[[], Calls[None]] | None = None
-    """A function that runs after the wait's result is stored, and again in every replay of the wait."""
-    unbegun: Wait | None = None
-    """The initial state of a wait that can take a signal's value; None for other waits.
+    """Deletes data that the finished wait no longer needs, such as the states of a race's options.
 
-    If the handler cancels the wait, this state overwrites its result, so that another wait can take the
-    value.
+    It runs after the result is stored, and again in every replay.
+    """
+    unbegun: Wait | None = None
+    """The initial state of a wait that can receive a signal; None for other waits.
+
+    If the handler cancels the wait, the wait is reset to this state, so that another wait can receive the
+    signal's value.
     """
     stop: Stop | None = None
     """Cancels the wait's child tasks; None if the wait cannot have any."""
@@ -86,7 +92,10 @@ class Waits:
         ledger.suspension.store = ledger.store
         self._abandoned = AbandonedChildren()
         self.last_checks: dict[str, Callable[[], Calls[None]]] = {}
-        """For each signal, a function that warns of unread values after the handler has returned."""
+        """The checks to run after the handler has returned, keyed by signal.
+
+        Each warns if the signal was sent a value that no wait has received.
+        """
 
     def run_last_checks(self) -> None:
         """After a sync handler has returned, warns of signal values that it has left unread.
@@ -219,9 +228,9 @@ class Waits:
         await drive_async(self._begin_work(work))
 
     def _begin_work(self, work: Work) -> Calls[None]:
-        """Records in Redis whether the task has a clean-up or has begun it, in case the worker crashes.
+        """Stores the notes about the task's clean-up, before the step or wait ``work`` has any effect.
 
-        This precedes any effect of a step or wait.
+        After a crash, they tell whether a clean-up exists, and whether it has begun.
         """
         ledger, clean_up = self._ledger, self._ledger.clean_up
         notes = clean_up.begin_step()
@@ -246,10 +255,10 @@ class Waits:
         yield from self._storing(Field.STEPS, b"1")
 
     def _end_replay(self) -> Calls[None]:
-        """Records in Redis that the handler has got past its last sleep, and begins new work.
+        """Records in Redis that the replay is over, because the handler has got past its last sleep.
 
-        This erases the note from which a cancelled task would clean up at that sleep. If the task was
-        cancelled before this write, the cancellation is raised instead.
+        A later cancellation then no longer treats the task as waiting at that sleep. If the task is already
+        cancelled, this raises the cancellation.
         """
         if self._ledger.clean_up.is_replaying:
             yield from self._storing(ASLEEP_NOTE, self._ledger.clean_up.work_note()[ASLEEP_NOTE])
@@ -334,14 +343,15 @@ class Waits:
             await ledger.suspension.park(work, sleep)
 
     def _keep_open(self, sleep: Sleep) -> None:
-        """Copies the state of each unfinished wait from ``sleep`` to the ledger, for the wait's next poll."""
+        """Copies the state of the waits from a `Sleep` exception to the ledger, to continue them later."""
         self._ledger.suspension.check()
         self._ledger.waits |= {Field.STEP + member.name: member.wait for member in (sleep, *sleep.others)}
 
     def _give_back(self, name: str, unbegun: Wait) -> None:
-        """Releases the signal's value that a cancelled wait has claimed, and resets the wait to ``unbegun``.
+        """Releases the signal's value that a cancelled wait has taken, so that another wait can receive it.
 
-        A wait that the handler cancels takes no value, even if its result is already being stored.
+        The wait is reset to its initial state ``unbegun``, even if the value is already being stored as the
+        wait's result.
         """
         ledger, field = self._ledger, Field.STEP + name
         if ledger.taken.release(name):
