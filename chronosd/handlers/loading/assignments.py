@@ -16,9 +16,9 @@ _KEY = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_G
 def assigns_global(receiver: object) -> bool:
     """Whether the function ``receiver`` assigns a global variable, or an attribute or item of one.
 
-    Tasks may depend on such an assignment. The application's functions that ``receiver`` refers to are
-    searched too. In those, a lazy initialization is ignored, because it also runs wherever the value is
-    needed.
+    A receiver of Celery's ``worker_ready`` may load something in this way, which tasks then need. The
+    application's functions that it uses are searched too. Their lazy initializations do not count, because a
+    task would trigger those itself.
     """
     first = _function_of(receiver)
     if first is None:
@@ -75,7 +75,7 @@ def _named_functions(function: FunctionType, code: list[dis.Instruction]) -> Ite
 
 
 def _is_beside(function: FunctionType, receiver: FunctionType) -> bool:
-    """Whether a function is application code: in the same package as ``receiver``, or in no library."""
+    """Whether a function is application code: in no library, or in the searched ``receiver``'s package."""
     package = str(function.__module__).partition(".")[0]
     if package == str(receiver.__module__).partition(".")[0]:
         return True

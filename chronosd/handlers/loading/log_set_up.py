@@ -22,16 +22,16 @@ _REMOVAL = re.compile(
 
 
 class HandlerTests:
-    """Records the calls of ``Logger.hasHandlers`` that find only the logging handler of the daemon's log."""
+    """Finds logging set-ups that are skipped because the daemon's log makes ``hasHandlers()`` true."""
 
     def __init__(self) -> None:
         self._calls: list[tuple[str, int, logging.Logger]] = []
 
     @contextmanager
     def recording(self) -> Iterator[None]:
-        """Returns a context that records where ``Logger.hasHandlers`` finds only the daemon's log handler.
+        """Returns a context that records the calls of ``Logger.hasHandlers``, for `warnings`.
 
-        The method's result is not changed.
+        A call counts if it is true only because of the daemon's own logging handler. Its result is unchanged.
         """
         original = logging.Logger.hasHandlers
 
@@ -50,10 +50,10 @@ class HandlerTests:
             logging.Logger.hasHandlers = original  # type: ignore[method-assign]
 
     def warnings(self) -> tuple[str, ...]:
-        """Returns a warning for each line at which the application may have skipped its logging set-up.
+        """Returns a warning for each ``hasHandlers()`` test that may skip the application's logging set-up.
 
-        In a worker, ``hasHandlers()`` is true because of the daemon's own logging handler. Call this after
-        the task handlers are loaded.
+        In a worker, the daemon's own logging handler makes the test true. Call this after the application is
+        imported.
         """
         from chronosd.tracebacks import is_application_file  # producers do not need it
 
@@ -74,7 +74,7 @@ def _reaches_only_our_log(logger: logging.Logger) -> bool:
 
 
 def _has_replaced_our_log(logger: logging.Logger) -> bool:
-    """Whether a logger reaches only handlers other than the daemon's, because code has replaced those."""
+    """Whether the application has replaced the daemon's logging handlers with its own, for this logger."""
     handlers = set(log.handlers_of(logger.name))
     return bool(handlers) and handlers.isdisjoint(log.own_handlers())
 
@@ -95,10 +95,10 @@ def _is_removal(statement: ast.stmt) -> bool:
 
 
 def _remedy(logger: logging.Logger) -> str:
-    """Returns advice for an application that sets up ``logger`` only if ``hasHandlers()`` is false.
+    """Returns advice for an application that skips the set-up of ``logger`` if ``hasHandlers()`` is true.
 
-    The set-up may mask secrets. Just adding its logging handler is not enough, because the daemon's log would
-    still get the unmasked records.
+    The set-up may hide secrets in log records. Running it is not enough, because the daemon's log would still
+    get the original records.
     """
     if logger is logging.getLogger():
         return "remove the test, and call logging.basicConfig(handlers=[...], force=True)"

@@ -15,9 +15,9 @@ from chronosd.handlers.loading.load import Registry
 
 
 def lapsed_settings(config: Config, registry: Registry) -> Iterator[tuple[str, str]]:
-    """Yields the key path and a warning for each setting that misses some tasks of a renamed function.
+    """Yields a warning for each setting that applies to only some tasks of a renamed function.
 
-    Such a function serves both its old and its new kind.
+    Such a function serves both its old and its new kind. Each item is the setting's path and the warning.
     """
     for old, handler in registry.handlers.items():
         declaration = handler.declaration
@@ -51,10 +51,10 @@ def _overridden(config: Config, kind: str) -> set[str]:
 def _daemon_tasks(
     config: Config, registry: Registry, old: str, declaration: Declaration
 ) -> Iterator[tuple[str, str]]:
-    """Yields the key path and a warning for each schedule or ``on_dead_letter`` that still uses ``old``.
+    """Yields a warning for each schedule or ``on_dead_letter`` that uses a renamed function's ``old`` kind.
 
-    ``old`` is the previous kind of a renamed function. Its declared options and its schedules in code are
-    found only under the new kind.
+    Such an entry does not get the function's declared options, and cannot replace its schedules in code. Each
+    item is the setting's path and the warning.
     """
     new = declaration.kind.name
     in_code = [schedule.name for schedule in registry.schedules if schedule.config.kind == new]

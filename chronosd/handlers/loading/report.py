@@ -35,8 +35,8 @@ def supervisor_report(
 ) -> dict[str, dict[str, Any]]:
     """Returns the facts about the application's code that the supervisor needs, keyed by kind.
 
-    These are the schedules in code, the ``key`` and the argument checksums of each schedule's tasks, renamed
-    kinds, and settings that differ from the top level of chronos.yaml.
+    These are the schedules in code, renamed kinds, and the handlers' own retry settings. For each schedule,
+    they also include its tasks' option ``key``, and the hashes that ``unique`` compares.
     """
     report: dict[str, dict[str, Any]] = defaultdict(dict)
     for schedule in (*schedules, *schedules_of(config)):
@@ -89,10 +89,10 @@ def _key(schedule: Schedule, handler: Handler) -> str | None:
 
 
 def _hashes(schedule: Schedule, handler: Handler) -> dict[str, Any]:
-    """Returns the checksums that let a schedule's tasks share a unique lock with equal function calls.
+    """Returns hashes of a schedule's arguments, as a call of its function would compute them.
 
-    A call's payload includes the default arguments, unlike a schedule's. A checksum is omitted if it is the
-    same for both.
+    ``unique`` then treats the schedule's tasks and equal calls as duplicates, although only a call's payload
+    includes the defaults. A hash is omitted if the schedule's own payload gives the same value.
     """
     declaration, hashed, found = handler.declaration, schedule.payload, {}
     if declaration is None:
