@@ -22,14 +22,13 @@ _EFFECTS = {
 def constant_key_warnings(
     options: Mapping[str, Any], names: Collection[str], *, access: str = ""
 ) -> list[str]:
-    """Returns warnings about a constant ``key`` or ``debounce_key`` that looks like an argument.
+    """Returns warnings about a ``key`` or ``debounce_key`` string that was probably meant to be dynamic.
 
-    An example is ``key="user:{user_id}"``.
+    For example, ``key="user:{user_id}"`` is not filled in with an argument. Each warning suggests a lambda.
 
     Args:
         names: the names of the task's arguments.
-        access: for a `Kind`, a format string for the expression that reads one argument from ``args``, such
-            as ``args.{}``. Empty for a ``@handler`` function.
+        access: how the lambda for a `Kind` reads an argument, as in ``args.{}``; empty for ``@handler``.
     """
     lines = []
     for option in KEY_OPTIONS:
@@ -43,9 +42,9 @@ def constant_key_warnings(
 
 
 def log_warnings(source: str, lines: Iterable[str]) -> None:
-    """Logs warnings about the handler or kind that ``source`` names, but each only once.
+    """Logs warnings about the options of the handler or kind ``source``, but each only once.
 
-    ``using`` may be called for every task, and would repeat its warnings.
+    Otherwise ``function.using(...)`` could log the same warning for every task.
     """
     for line in lines:
         _log_once(source, line)

@@ -19,10 +19,10 @@ from typing import Any
 
 
 def workflow_marks(kind: str, payload: bytes, marks: str) -> frozenset[str]:
-    """Returns a ``name=checksum`` item for each defaulted argument of one task in a workflow.
+    """Returns ``name=checksum`` for each argument that the caller of a workflow's task did not pass.
 
-    ``marks`` has the names of those arguments, separated by spaces. The checksum covers the kind and the
-    value, because all tasks of the workflow share one list.
+    ``marks`` has the names of these arguments, separated by spaces. The checksum tells the workflow's tasks
+    apart, because they all share the hash field ``defaults``.
     """
     arguments = json.loads(payload) if marks else {}
     names = arguments.keys() & marks.split()
@@ -30,14 +30,14 @@ def workflow_marks(kind: str, payload: bytes, marks: str) -> frozenset[str]:
 
 
 def joined(marks: Iterable[frozenset[str]]) -> str:
-    """Builds a workflow's hash field ``defaults``, which lists the defaulted arguments of its tasks."""
+    """Builds a workflow's hash field ``defaults`` from each task's set of omitted arguments."""
     return " ".join(sorted(frozenset().union(*marks)))
 
 
 def without_marked(kind: str, payload: bytes, marks: str, names: Collection[str]) -> bytes | None:
-    """Drops the arguments in ``names`` from a payload, unless the caller passed them explicitly.
+    """Removes from a payload each argument in ``names`` that is only a default of the producer.
 
-    ``marks`` lists the task's defaulted arguments. Returns None if nothing was dropped.
+    ``marks`` lists the arguments that the caller did not pass. Returns None if nothing was removed.
     """
     try:
         arguments = dict(json.loads(payload))

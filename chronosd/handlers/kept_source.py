@@ -59,7 +59,8 @@ def serve(
     The hook also adds the modules that the copy does not have yet.
 
     Args:
-        began_at: when the release was deployed, in Unix seconds. Newer files are copied only during loading.
+        began_at: when the release was deployed, in Unix seconds. A newer file is copied only if the
+            application imports it before `finish_loading`.
         pythonpath, packages: the application's folders and top-level names. Their modules are copied even if
             they lie among installed libraries.
         is_loading: false for a process that will not call `finish_loading`.
@@ -86,9 +87,10 @@ def finish_loading() -> None:
 
 
 def first_result(name: str, search: Callable[[], Iterable[_T]]) -> Iterator[_T]:
-    """Yields the results of a ``search`` of the disk, as the release's first complete search found them.
+    """Yields the results of a ``search`` of the disk, cached so that all workers of a release agree.
 
-    The results are stored under ``name`` in the source copy, and must be strings or tuples of strings.
+    The first complete search is stored under ``name`` in the source copy. Its results must be strings or
+    tuples of strings.
     """
     if _finder is not None and (stored := _read(_finder.folder, f"-{name}")) is not None:
         yield from stored
@@ -134,14 +136,14 @@ class _Finder:
     _imported: set[tuple[str, str]] = field(default_factory=set)
     """The name and path of each module that this process has imported through the source copy.
 
-    A second import of a file reads it from disk, because it is meant to see an edit.
+    Code that imports a module anew presumably wants to see an edit, so a second import reads from disk.
     """
     _missing: set[str] = field(default_factory=set)
     _newer: list[tuple[str, _Module]] = field(default_factory=list)
-    """The name and source of each imported module whose file is newer than the release.
+    """The name and source of each imported module whose file was written after the release began.
 
-    These files may belong to the next deployment, so they enter the source copy only if the application loads
-    successfully.
+    Such a file may belong to the next deployment, and not fit the other files. It is copied only once the
+    application has loaded successfully.
     """
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
@@ -222,7 +224,10 @@ class _Finder:
             return True
 
     def serves(self, loader: SourceFileLoader) -> bool:
-        """Whether a loader uses the source copy: it imports an application's file for the first time."""
+        """Whether this loader's module should come from the source copy.
+
+        That is so for a file of the application, unless this process has already imported it.
+        """
         # Import hooks such as typeguard's and beartype's use their own subclass, and may bypass this finder.
         is_import = type(loader) is _Loader or (
             _is_plain_subclass(loader)
@@ -235,8 +240,8 @@ class _Finder:
     def get_code(self, loader: SourceFileLoader) -> CodeType:
         """Returns a module's code, from the source copy if it has the file, and otherwise from disk.
 
-        A file that is older than the release is added to the copy. The cached bytecode is used if the file on
-        disk is unchanged.
+        A file from disk is added to the copy if it has not been written since the release began. Python's
+        cached bytecode is used if the file on disk equals the source.
         """
         name, path = loader.name, loader.path
         source_copy = source_of(path)

@@ -101,9 +101,9 @@ class Parameters:
         return True
 
     def _by_position(self) -> Callable[..., Any]:
-        """Returns a callable that passes its keyword arguments to the function by position.
+        """Returns a callable that takes a task's arguments as keywords, and calls the handler positionally.
 
-        Wrappers such as ``(*args)`` or ``(key, *args, **kwargs)`` need this.
+        This is needed if a decorator's wrapper rejects the keywords, as ``def wrapper(*args)`` does.
         """
 
         @functools.wraps(self.func)
@@ -117,9 +117,8 @@ class Parameters:
 def _signatures(func: Callable[..., Any]) -> tuple[list[inspect.Signature], inspect.Signature]:
     """Looks through a function's decorators for the signature that a task's arguments must fit.
 
-    Returns the signatures of the outer wrappers that take ``*args`` or ``**kwargs``, and the signature of the
-    first layer below them. `inspect.signature` would also skip a wrapper with its own parameters, which may
-    differ from the function's.
+    Wrappers that take ``*args`` or ``**kwargs`` are skipped. Returns their signatures, and the signature of
+    the next layer. `inspect.signature` would skip all wrappers, even those with different parameters.
     """
     wrappers = []
 

@@ -32,8 +32,9 @@ _EARLY_S = 0.002
 class _CurrentSpan:
     """A context manager that makes a span the current span, and ends it with the block's outcome.
 
-    The exception is not passed to OpenTelemetry's context manager, which would ignore a timeout, treat a
-    postponement as a failure, and assign to ``__traceback__``, which raises for a frozen dataclass.
+    OpenTelemetry's own context manager does not get the exception. It would ignore a timeout, and treat a
+    postponement as a failure. It would also assign ``__traceback__``, which fails if the exception is a
+    frozen dataclass.
     """
 
     __slots__ = ("_span", "_use")
