@@ -16,10 +16,10 @@ from chronosd.linux import libc
 
 _M_ARENA_MAX = -8
 _KEPT_BYTES = 16 << 20
-"""The free memory, in bytes, that glibc should keep at the end of the arena between two trims.
+"""The free memory, in bytes, that glibc should keep for reuse until the next `trim`.
 
-Otherwise temporary arrays would fault their pages in repeatedly. `use_one_arena` sets this amount by freeing
-a block of half the size, because glibc keeps twice the largest mapped block that was freed.
+Otherwise temporary arrays would fault their pages in repeatedly. glibc keeps twice the size of the largest
+mapped block that was ever freed, so `use_one_arena` frees a block of half this size.
 """
 _INTERVAL_S = 4.0
 _TRIMMING_SHARE = 0.005  # the largest share of a core that periodic trimming may use

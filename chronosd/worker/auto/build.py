@@ -36,7 +36,8 @@ def build_governor(
     Args:
         sampler: None if CPU time does not limit this worker.
         cores: the worker's share of the host's CPUs, at least 1.
-        is_timed: whether the tasks of a queue must start as soon as they are fetched.
+        is_timed: given a queue's index, returns whether its tasks must start as soon as they are fetched.
+        wake: called when more tasks may be able to start.
     """
     limits = [pair for queue in config.queues.values() for pair in queue.per_kind.items()]
     exempt = {stage for kind, limit in limits if limit.max_in_flight for stage in stages_of(kind)}

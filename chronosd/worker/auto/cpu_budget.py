@@ -28,17 +28,17 @@ from typing import Any, NamedTuple
 from chronosd.ipc.costs import Costs
 
 _HEADROOM = 0.5
-"""The margin, in cores, by which the limit of the CPU load exceeds the worker's measured CPU use.
+"""How many more cores the running tasks may demand than the worker is seen to use.
 
-For example, the limit is 1.5 for a worker that uses one core. The margin lets tasks start beside one long
-computation, and keeps a core from idling between tasks.
+For example, a worker that uses one core starts tasks until they demand 1.5 cores. This lets tasks start
+beside one long computation, and keeps a core from idling between tasks.
 """
 
 _CROWD = 2.0
-"""How far one kind's CPU load must exceed the limit, in cores, to count as an overload.
+"""How many cores one kind's tasks must demand beyond the worker's limit to count as an overload.
 
-Its tasks then take several times as long as they would alone. The limit plus this value must stay below 4 per
-core, because `_measure_speed` makes the measured load level off there.
+The tasks then take several times as long as they would alone. The measured demand stops rising at 4 times the
+cores in use (see `_measure_speed`), so a much larger value would never be reached.
 """
 
 _MAX_EXCESS = 3.0
@@ -52,10 +52,10 @@ compute. At first the two look the same.
 """
 
 _SPREAD_S = 0.5
-"""The longest period over which a new task is assumed to use its expected CPU time.
+"""The period over which a very cheap task's expected CPU time is spread, to estimate its load.
 
-A task that needs 5 ms within this period counts as only 1 % of a core. Many cheap tasks can therefore be
-fetched and started at once.
+A task that needs 5 ms thus counts as 1 % of a core, so many such tasks can start at once. Costlier tasks may
+get a shorter period: see `_Kind.spread_s`.
 """
 
 _MIN_SPREAD_S = 0.05
@@ -102,7 +102,7 @@ class Sample(NamedTuple):
     shared_s: float
     """The CPU time of threads that may work for any task, such as a native library's thread pool."""
     shared_children: int
-    """The number of runnable threads in child processes that may work for any task."""
+    """The number of runnable threads in those child processes that cannot be attributed to one task."""
     tasks: Mapping[Hashable, Usage]
 
     @property
@@ -126,16 +126,17 @@ class _Kind:
     lasted_s: float = 0.0
     """The total duration of the kind's ended tasks; ``computed_s`` is their total CPU time.
 
-    Both sums decay with each further task, so recent tasks count most. They contain only measurements.
+    Both sums decay, so recent tasks count most. Unlike the average ``cost_s``, they include no initial guess.
     """
 
     @property
     def spread_s(self) -> float:
         """The period after its start within which a task is assumed to use its expected CPU time.
 
-        A longer period makes each task count as less load, so more tasks run at once; the rate of starts
-        stays the same. Except for very cheap kinds, the period is about a third of the tasks' recent
-        duration. Tasks that only slow each other down thus halve in number, until two are left.
+        A longer period lets more tasks run at once, at the same rate of starts. Within bounds, it is a third
+        of the tasks' recent duration, which thins out tasks that only slow each other down. For example, 8
+        such tasks take 8 times as long, so each counts as 3/8 of a core. A limit of 1.5 cores then admits
+        only 4, and later 2.
         """
         if self.cost_s < _BATCHED_S:
             return _SPREAD_S
@@ -167,7 +168,10 @@ class _Task:
     demand: float = 0.0
     seen: Usage = Usage(0.0)  # noqa: RUF009 - a tuple
     children: float = 0.0
-    """The task's share of the runnable threads in child processes, at the last sample."""
+    """How many runnable threads of child processes were attributed to this task at the last sample.
+
+    It may be a fraction, because several tasks can share a process.
+    """
     cpu_s: float = 0.0
     """The task's CPU time so far, including its share of the work of other threads and child processes."""
     is_learnt: bool = False
@@ -206,8 +210,11 @@ class _Task:
     def estimate_demand(self, speed: float, *, is_gil_crowded: bool) -> float:
         """Returns the share of a core, from 0 to 1, that the task would use if nothing delayed it.
 
-        ``speed`` is the share that a computing task currently gets. CPU time spent in a polling loop is
-        ignored, because the task may be waiting for a task that has yet to start.
+        A polling loop counts as idle, or it could hold back the very task that it waits for.
+
+        Args:
+            speed: the share of a core that a computing task currently gets.
+            is_gil_crowded: short bursts of CPU use may come from waiting for the GIL, not from polling.
         """
         kind = self.kind
         wakes = self.recent_slices - self.recent_cpu_s * _PREEMPTIONS
@@ -220,10 +227,11 @@ class _Task:
 
 
 def _is_gil_crowded(tasks: Sequence[_Task], sample: Sample) -> bool:
-    """Whether these tasks, which run in short bursts, are competing for the GIL rather than polling.
+    """Whether these tasks run in short bursts because they compete for the GIL.
 
-    That is assumed if they together fill a core. On a busy host they may not get a whole core, so it is also
-    assumed if the process is saturated and they use more CPU time than waking up takes.
+    Tasks that sleep in a polling loop also run in bursts, but do almost no work. Competing tasks together
+    fill a core. On a busy host they may get less, so it suffices that the worker's threads delay each other,
+    and that the bursts contain real work.
     """
     work_s = sum(task.recent_cpu_s - task.recent_slices * _WAKE_CPU_S for task in tasks)
     return sum(task.share for task in tasks) >= _SATURATED or (sample.is_saturated and work_s > 0)
@@ -232,13 +240,13 @@ def _is_gil_crowded(tasks: Sequence[_Task], sample: Sample) -> bool:
 class CpuBudget:
     """Decides which sync tasks one worker has CPU time for.
 
-    Queues are identified by their index, and tasks by any hashable key.
+    Queues are identified by their index, and tasks by any hashable object.
 
     Args:
         queues: the number of queues that the worker serves.
         cores: the worker's share of the host's CPUs, at least 1.
-        is_timed: whether the tasks of a queue must start as soon as they are fetched.
-        timeout_of: returns the timeout of the task with a key, in seconds.
+        is_timed: given a queue, returns whether its tasks must start as soon as they are fetched.
+        timeout_of: given a task, returns its timeout in seconds.
         costs: the CPU time of each kind, as earlier workers have learnt it; this worker updates it.
         exempt: kinds that never add to the load, because the operator has chosen how many run at once.
     """
@@ -263,11 +271,11 @@ class CpuBudget:
         self._recent_s = self._recent_cpu_s = self._recent_queued_s = 0.0
         self._speed = 1.0
         self._demand = 0.0
-        """The cores that all running tasks want together; unlike ``load``, it includes the exempt kinds."""
+        """The cores that all running tasks want together, even those of kinds that ``load`` ignores."""
         self._fills_one_core = False
-        """Whether the worker's threads have recently wanted a whole core, and have not used more than one."""
+        """Whether the worker's threads have recently been CPU-bound on just one core, as under the GIL."""
         self.negligible: set[str] = set()
-        """The kinds that use so little CPU time that their tasks start without a check of the load.
+        """The kinds that use so little CPU time that their tasks usually start without a check of the load.
 
         Such a task adds to the load only once a measurement finds it running.
         """
@@ -276,7 +284,7 @@ class CpuBudget:
         self.tasks_per_core = [1.0] * queues
         """For each queue, how many of its tasks are expected to fit on one core.
 
-        The number grows by one with each start, and drops at once with a CPU-bound task.
+        Each task that tries to start raises the number by one, but caps it at what fits of that task's kind.
         """
 
     @property
@@ -295,12 +303,12 @@ class CpuBudget:
     def admits(self, queue: int, kind: str) -> bool:
         """Whether there is CPU time for another task of this kind from this queue.
 
-        Normally the load must be below the limit. There are three exceptions:
+        Normally the running tasks must demand fewer cores than ``limit``. There are three exceptions:
 
-        - A cheap or unknown kind may use half a core of its own, unless the load is far above the limit. The
-          cheaper the kind, the higher the load may be.
-        - A kind without a running task may exceed the limit by one core, because other tasks may wait for it.
-        - So may a queue whose tasks must start as soon as they are fetched, as under a rate limit.
+        - A cheap or unknown kind gets half a core, unless the demand is far above the limit. The cheaper the
+          kind, the more excess is tolerated.
+        - A kind with no running task may exceed the limit by one core, because other tasks may wait for it.
+        - A task that must start at once, as under a rate limit, may also exceed the limit by one core.
         """
         known, excess = self._kind(kind), self.load - self.limit
         is_brief = known.is_exempt or known.cost_s <= _UNKNOWN_S
@@ -329,9 +337,9 @@ class CpuBudget:
         return is_admitted
 
     def track(self, key: Hashable, queue: int, kind: str) -> None:
-        """Counts a task as running, unless it is counted already.
+        """Counts the task that ``key`` identifies as running, unless it is counted already.
 
-        Each task in a sample must be counted before the sample is passed to `observe`.
+        Call it for every measured task before passing the measurement to `observe`.
         """
         if key not in self._tasks:
             known = self._kind(kind)
@@ -340,9 +348,10 @@ class CpuBudget:
             self._set_demand(task, known.demand)
 
     def end(self, key: Hashable, cpu_s: float, age_s: float) -> None:
-        """Removes an ended task from the load, and adds its CPU time to its kind's average.
+        """Stops counting the task that ``key`` identifies, and adds its CPU time to its kind's average.
 
-        ``cpu_s`` is the CPU time that the task's thread has used. ``age_s`` is 0 if the task never began.
+        ``cpu_s`` is the CPU time of the task's thread. ``age_s`` is the task's duration, or 0 if it never
+        began.
         """
         task = self._tasks.pop(key)
         task.kind.running -= 1
@@ -353,7 +362,7 @@ class CpuBudget:
         self._publish(task.kind)
 
     def observe(self, sample: Sample) -> None:
-        """Updates the running tasks' estimated CPU use, and the limit of the load, from a new sample."""
+        """Updates, from a new measurement, how many cores the running tasks want and may have."""
         by_kind = self._share_out(sample)
         tasks = [self._tasks[key] for key in sample.tasks]
         self._measure_speed(sample, busiest=max((task.share for task in tasks), default=0.0))
@@ -396,8 +405,8 @@ class CpuBudget:
     def _learn_from_running(self, kind: _Kind, tasks: Sequence[_Task]) -> None:
         """Updates a kind's average CPU time from its running tasks that have passed half their timeout.
 
-        Waiting for their end could take too long: they may be waiting for further tasks of their kind, which
-        too high an estimate keeps from starting.
+        Such tasks may be waiting for further tasks of their kind. If too high an estimate holds those back,
+        no task would end to correct the estimate.
         """
         kind.oldest_s = max(task.seen.age_s for task in tasks)
         for task in tasks:
@@ -410,10 +419,10 @@ class CpuBudget:
         return kind.load >= self.limit + _CROWD
 
     def _publish(self, kind: _Kind) -> None:
-        """Stores a kind's CPU time per task for other workers, and notes whether that time is negligible.
+        """Stores a kind's CPU time per task for other workers, and updates the set ``negligible``.
 
-        While the kind overloads this worker, a higher, cautious value is stored. The worker may be killed
-        before it has measured the true value, and its replacement must not start as many tasks again.
+        If the kind is overloading this worker, a higher, cautious value is stored. The overload may kill the
+        worker before it has measured the true value, and its replacement must not repeat the overload.
         """
         if kind.demand < _NEGLIGIBLE:
             self.negligible.add(kind.name)

@@ -53,9 +53,9 @@ class CpuMonitor:
         return True
 
     def end(self, run: Run, took_ns: int) -> None:
-        """Removes an ended run, whose CPU time was measured, from the CPU budget.
+        """Releases an ended run's part of the CPU budget. Call it only if ``run.is_measured``.
 
-        ``took_ns`` is 0 if the run's handler was not entered.
+        ``took_ns`` is the run's elapsed time, or 0 if its handler was never called.
         """
         run.is_measured = False
         self.budget.end(run, run.cpu_s, took_ns / 1e9)

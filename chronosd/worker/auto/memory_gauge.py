@@ -21,7 +21,8 @@ cgroup v1 shows the absence of a limit as a number close to 2**63.
 _KERNEL_IN_USE = 8 << 20
 """The bytes of a v1 cgroup's kernel memory that are assumed to be in use.
 
-cgroup v1 does not show how much kernel memory is reclaimable. The rest is assumed to be cached file names.
+cgroup v1 does not show how much is reclaimable. Kernel memory beyond this amount counts as free, because it
+is probably a cache of file names.
 """
 _LIMITS_S = 1.0
 """How long the cgroups' memory limits are cached.
@@ -125,10 +126,10 @@ class MemoryGauge:
         return Use(private, private + unseen)
 
     def counted_by_siblings(self) -> int:
-        """Returns the bytes to subtract from `use`, so that pages shared by workers are counted only once.
+        """Returns how many of this worker's bytes are shared pages that other workers already count.
 
-        The workers' memory is summed for a cgroup that shows its limit but not its usage, and a preloaded
-        application must appear in that sum only once. Without such a cgroup, the result is 0.
+        Some cgroups hide their usage, so the workers' memory is summed instead. Subtracting this result makes
+        a preloaded application count only once. It is 0 if no such sum is needed.
         """
         if self._proc is not None:
             self._refresh(self._proc)

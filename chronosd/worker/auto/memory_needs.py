@@ -49,27 +49,28 @@ _PER_TASK_AFTER_KILL = 0.997
 The decay is slow, because the kill may have come from rare large tasks that happened to run together.
 """
 _MAX_CORRECTION = 3
-"""A cap on the freed memory that is attributed to an ended task, as a multiple of its estimated size.
+"""The most memory that is reassigned from other kinds to an ended task, as a multiple of its estimate.
 
-Other kinds' tasks may have freed memory just when a small task ended.
+If a task's end frees more memory than expected, the task was probably larger than estimated. But other tasks
+may have freed memory at the same moment.
 """
 _UNCHANGED = 1.25
 _MIN_STEADY_S = 2.0
 _FADING_S = 4.0
-"""The half-life of a kind's memory estimates while its tasks neither grow nor end.
+"""The half-life of a kind's memory estimates while none of its tasks ends or allocates more.
 
-As the estimates fall, more tasks may start. In 512 MiB, it takes 20 s to start 64 small, endless tasks.
+Lower estimates let more tasks start. In 512 MiB, 64 small, endless tasks of a new kind start within 20 s.
 """
 _LEFTOVER_S = 10.0
-"""The half-life of a kind's *leftover*: the memory that stays in use after its tasks have ended.
+"""The half-life with which a kind's estimates forget the memory that its ended tasks did not free.
 
-The leftover decays only if the allocator regularly returns its free blocks to the system. Whatever remains
-then is probably a cache, rather than free blocks that the next task will reuse.
+It applies only if the allocator regularly returns its free blocks to the system. What remains is then
+probably a cache, which is not part of each task's size.
 """
 _AFTER_KILL_S = 60.0
-"""A cap on how long a kind's memory estimates stay raised after its first out-of-memory kill.
+"""A cap on how long an out-of-memory kill keeps a kind's memory estimates from decaying.
 
-Each further kill may extend that time.
+Repeated kills can exceed this value, because the cap is at least four times the kind's previous such time.
 """
 
 
@@ -110,7 +111,7 @@ class MemoryNeed:
     guess: float
     share: float
     steady_s: float
-    """How long the kind's estimates are kept from decaying while none of its tasks ends."""
+    """How long the kind may run without any task ending, before its memory estimates begin to decay."""
     peak: float = 0.0
     peak_kept: float = _PER_TASK
     """The factor by which ``peak``, the estimated memory of a large task, decays whenever a task ends."""
@@ -122,11 +123,11 @@ class MemoryNeed:
     held: float = 0.0
     """The bytes that the kind's running tasks hold together."""
     most_held: float = 0.0
-    """The highest value of ``held`` since a task of the kind last ended."""
+    """The most bytes that the kind's running tasks have held together since one of them last ended."""
     leftover: float = 0.0
     leftover_tasks: int = 0
     left_alone: float = 0.0
-    """The most memory that a task has left behind while it was the kind's only running task."""
+    """The most memory that has stayed allocated after the end of the kind's only running task."""
     changed_at: float = 0.0
     """The monotonic time at which a task of the kind last ended, or started while none was running."""
     grown_to: float = 0.0
@@ -142,12 +143,15 @@ class MemoryNeed:
 
     @property
     def size(self) -> float:
-        """The bytes that a task of the kind is estimated to need: the maximum of guess and measurements."""
+        """The bytes that a task of the kind is estimated to need.
+
+        This is the measured size, or the size assumed for a new kind or after a kill, whichever is larger.
+        """
         return max(self.guess, self.share, self.peak, _LEAST)
 
     @property
     def next_size(self) -> float:
-        """The bytes that one more task is expected to allocate, apart from reusing earlier tasks' memory."""
+        """The bytes that one more task is expected to allocate: its size, less the memory it can reuse."""
         return max(self.size - self._next_leftover, _LEAST)
 
     @property
@@ -158,8 +162,8 @@ class MemoryNeed:
     def may_be_shared(self) -> bool:
         """Whether the kind's memory may be shared by all its tasks, like a loaded model.
 
-        The sign of this is that an earlier task, running alone, left about as much memory allocated as all
-        running tasks now hold together. They must also not be expected to allocate much more.
+        That is suspected if the running tasks together hold only about as much as one earlier task left
+        allocated, and are not expected to allocate much more.
         """
         is_unchanged = self.left_alone / 2 < self.held < _UNCHANGED * self.left_alone - self.peak
         return is_unchanged and self.pending(self.size) < self.size / 2
@@ -173,7 +177,7 @@ class MemoryNeed:
         return now - self.changed_at < self.steady_s
 
     def add_task(self, now: float) -> None:
-        """Counts another task as running, and assigns it part of the memory that ended tasks did not free."""
+        """Counts another task as running. It is assumed to reuse memory that earlier tasks left allocated."""
         if not self.running:
             self.changed_at = now
         self.running += 1
@@ -201,19 +205,21 @@ class MemoryNeed:
         self.steady_s = max(2 * age_s, _PER_TASK * self.steady_s, _MIN_STEADY_S)
 
     def note_held(self) -> None:
-        """Updates the kind's highest memory per task from the memory that is now attributed to the kind."""
+        """Raises the kind's estimates of memory per task, if its tasks now hold more than that on average."""
         self.most_held = max(self.most_held, self.held)
         average = self.held / self.running if self.running else self._next_leftover
         self.share = max(self.share, average)
         self.largest = max(self.largest, average)
 
     def remove_tasks(self, count: int, released: float, of_others: float) -> None:
-        """Stops counting ``count`` ended tasks, and learns their size from the fall in the worker's memory.
+        """Stops counting ``count`` ended tasks, and learns their size from the memory that they have freed.
+
+        Only the worker's total memory is measured, so the caller divides each fall among the kinds.
 
         Args:
-            released: the part of the fall, in bytes, that was attributed to this kind. The caller has already
-                subtracted it from ``held``, the kind's total.
-            of_others: a further part that was attributed to other kinds, but probably came from these tasks.
+            released: the freed bytes that were counted for this kind. They are already subtracted from
+                ``held``.
+            of_others: freed bytes that were counted for other kinds, but probably belonged to these tasks.
         """
         released_earlier = min(self.most_held - self.held, self.share)
         average = (self.held + released) / self.running
@@ -238,11 +244,17 @@ class MemoryNeed:
         self.most_held, self.has_ended = self.held, True
 
     def distrust_share(self) -> None:
-        """Treats the kind's measured memory per task as unconfirmed, since it may be another kind's."""
+        """Keeps the kind's average memory per task only as a guess, and no longer as a measurement.
+
+        Only the worker's total is measured, so another kind's memory may have been counted for this kind.
+        """
         self.guess, self.share = max(self.guess, self.share), 0.0
 
     def fade(self, span_s: float, now: float) -> None:
-        """Lets the kind's memory estimates decay for ``span_s``, if its tasks neither end nor grow."""
+        """Applies ``span_s`` seconds of decay to the kind's memory estimates.
+
+        It does nothing if a task has recently ended, or the memory per task is still rising.
+        """
         if self.largest > 1.05 * self.grown_to + MIB:
             self.grown_to, self.grown_at = self.largest, now
         fading_s = min(span_s, now - self.changed_at - self.steady_s, now - self.grown_at - _MIN_STEADY_S)
@@ -272,7 +284,7 @@ class MemoryNeeds:
         """The kinds that have running tasks, or memory that their ended tasks have left behind."""
 
     def of(self, kind: str) -> MemoryNeed:
-        """Returns the memory estimates of a kind, which are loaded from the shared table at first use."""
+        """Returns a kind's memory estimates. At first use, they begin with what other workers have learnt."""
         if (need := self._by_name.get(kind)) is None:
             need = self._by_name[kind] = self._of_key(checksum(kind))
         return need
@@ -285,8 +297,9 @@ class MemoryNeeds:
     def distrust(self, killed: Reservation, *, for_memory: bool, free: int) -> None:
         """Raises the memory estimates of the kinds that were running in a killed worker.
 
-        After a kill for lack of memory, they are so high that only one task of each kind starts. Tasks may
-        allocate late, so this lasts until that task ends, or has run longer than the killed tasks did.
+        After a kill for lack of memory, each task is assumed to need half of the ``free`` bytes, so only one
+        task of each kind starts. Tasks may allocate late, so the estimate stays high until a task has ended,
+        or has run longer than the killed tasks did.
         """
         for key, age_s in killed.kinds.items():
             need = self._of_key(key)
@@ -347,9 +360,10 @@ class MemoryNeeds:
     def _share_fall(
         self, size: float, ended: Mapping[MemoryNeed, int]
     ) -> tuple[dict[MemoryNeed, float], float]:
-        """Subtracts a fall in memory use, of ``size`` bytes, from the kinds that most likely released it.
+        """Decides which kinds have freed ``size`` bytes, and lowers the memory that is counted for them.
 
-        Returns the bytes subtracted from each kind with ended tasks, and from all other kinds together.
+        ``ended`` has the number of tasks that have just ended, by kind. Returns a pair: the bytes that each
+        of those kinds has freed, and the total that all other kinds have freed.
         """
         before = {need: need.held for need in ended}
         others = self.active - ended.keys()

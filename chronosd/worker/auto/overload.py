@@ -15,7 +15,7 @@ _COMPUTED_S = 0.02
 
 
 def is_overloaded(sample: Sample, cores: int) -> bool:
-    """Whether so many tasks of a sample compute that they take several times as long as they would alone."""
+    """Whether a CPU measurement shows several times as many CPU-bound tasks as there are cores for them."""
     usages = sample.tasks.values()
     if sum(usage.children > 0 for usage in usages) >= _TASKS_PER_CORE * cores:
         return True

@@ -10,9 +10,9 @@ from __future__ import annotations
 from chronosd.worker.execution.run import Run
 
 _LAST_STAGE = 8
-"""The number of stored steps from which a kind's attempts share one estimate of CPU time and memory.
+"""Attempts with at least this many stored steps share one estimate of CPU time and memory.
 
-An attempt with that many steps is probably in a loop.
+They are probably in a loop. Below this number, each count of steps has its own estimate.
 """
 
 
@@ -25,7 +25,7 @@ def stage_of(run: Run) -> str:
 
 
 def stages_of(kind: str) -> list[str]:
-    """Returns all names under which a kind's attempts are measured, one for each number of stored steps."""
+    """Returns every name that `stage_of` can give to an attempt of this kind."""
     return [_name(kind, number) for number in range(_LAST_STAGE + 1)]
 
 

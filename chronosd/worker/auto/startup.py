@@ -52,7 +52,7 @@ def memory_to_start(config: Config, name: str) -> Iterator[None]:
 
 
 def _is_crowded_out(size: int, gauge: MemoryGauge, reservations: Reservations) -> bool:
-    """Whether a new process lacks ``size`` bytes of memory, and the end of running tasks would help."""
+    """Whether ``size`` bytes do not fit into memory now, and waiting for other workers' tasks would help."""
     others = reservations.others()
     held = sum(row.held for row in others)
     if held <= size / 4:
