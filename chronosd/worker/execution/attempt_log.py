@@ -40,9 +40,9 @@ _HELD = 2 * MAX_LINE
 _MAX_NAME = 100
 _SCALARS = (str, int, float, bool)
 _NOT_FIELDS = {"event", "level", "logger", "timestamp", "exc_info", "exception", "stack"}
-"""The keys of a log event that are not appended to a collected line's text.
+"""The keys of a log event that are omitted when its fields are copied to an attempt's stored log.
 
-The line already contains their values, or they hold a whole traceback.
+The stored line already contains their values, or they hold a whole traceback.
 """
 
 _FILES = (io.TextIOWrapper, io.BufferedWriter, io.FileIO)
@@ -86,9 +86,9 @@ def _plain(text: str) -> str:
 
 
 def _add(run: Run, level: str, name: str, text: str, record: logging.LogRecord | None = None) -> None:
-    """Adds a line to a run's collected log.
+    """Adds a line from the logger ``name`` to a run's collected log.
 
-    If several logging handlers write the same ``record``, only the last line is kept.
+    If the previous line came from the same ``record``, through another logging handler, it is replaced.
     """
     if len(text) > _HELD:
         text = mask(_plain(text))[:_HELD]
@@ -108,7 +108,7 @@ def _is_from(line: HeldLine, record: logging.LogRecord) -> bool:
 
 
 def _is_log(stream: Any) -> bool:
-    """Whether a stream is a plain file, which shows everything that is written to it.
+    """Whether a stream is a standard file object, so that text written to it reaches the log unchanged.
 
     A stream with its own ``write`` may redact or discard text.
     """
@@ -141,8 +141,8 @@ def _add_event(level: str, event: Mapping[str, Any], record: logging.LogRecord |
 def _event_text(event: Mapping[str, Any], *, with_objects: bool) -> str:
     """Formats a log event as its message, followed by its fields and its exception.
 
-    Unless ``with_objects`` is true, only scalar fields are included. The log has already called ``repr`` on
-    the objects in a record's ``extra``, and doing so again could repeat a database query.
+    If ``with_objects`` is False, only scalar fields are included. Pass False for a ``logging`` record: its
+    ``extra`` objects have been formatted once, and a second ``repr`` could repeat a database query.
     """
     message = event.get("event", "")
     text = str(message) if isinstance(message, str) else log.safe_repr(message)  # as the log shows it

@@ -42,7 +42,7 @@ class DefaultPool(ThreadPoolExecutor):
         """The unfinished calls in this thread pool, keyed by the task that has submitted them."""
         self._when_returned: dict[Task[Any], Callable[[], None]] = {}
         self._abandoned: dict[Future[Any], tuple[float, Task[Any]]] = {}
-        """The calls that have outlived their task, each with that task's monotonic deadline and the task."""
+        """The ``to_thread`` calls that have outlived their task, with its monotonic deadline and the task."""
 
     def submit(self, fn: Callable[..., R], /, *args: Any, **kwargs: Any) -> Future[R]:
         """Calls a function in a thread, on behalf of the current task."""
@@ -54,19 +54,18 @@ class DefaultPool(ThreadPoolExecutor):
         return call
 
     def when_returned(self, task: Task[Any], callback: Callable[[], None]) -> None:
-        """Cancels a task's calls that have not begun, and calls ``callback`` once the rest have returned.
+        """Cancels a task's queued ``to_thread`` calls, and calls ``callback`` once the rest have returned.
 
-        The task must be in `calls`.
+        The task must have at least one unfinished call.
         """
         self._when_returned[task] = callback
         for call in self.calls[task]:
             call.cancel()
 
     def abandon(self, task: Task[Any], deadline_at: float) -> None:
-        """Stops counting the calls that an ended task has left running in this thread pool.
+        """Adds a thread to this pool for each ``to_thread`` call that an ended task has left running.
 
-        The pool gets an extra thread for each such call. The task must be in `calls`. ``deadline_at`` is the
-        monotonic time of the task's timeout, which `overdue` checks.
+        The task must have at least one unfinished call. ``deadline_at`` is the monotonic time of its timeout.
         """
         for call in self.calls[task]:
             if call.running():
@@ -76,7 +75,7 @@ class DefaultPool(ThreadPoolExecutor):
                     super().submit(lambda: None)  # only a submission starts a thread for the waiting calls
 
     def overdue(self, grace_s: float) -> Task[Any] | None:
-        """Returns an ended task that still occupies a pool thread ``grace_s`` after its timeout, if any."""
+        """Returns an ended task whose ``to_thread`` call still runs ``grace_s`` after its timeout, if any."""
         before = time.monotonic() - grace_s
         return next((task for deadline_at, task in self._abandoned.values() if deadline_at < before), None)
 

@@ -26,7 +26,10 @@ def enforce_cancellation(run: Run, task: Task[Any]) -> None:
 
 
 def check_finished(task: Task[Any]) -> None:
-    """Raises if a sync handler has returned with an unfinished step or wait, and warns of unread signals."""
+    """Checks that a sync handler has finished all its steps and waits before returning.
+
+    Raises as `Steps.check_finished` does. Also warns of signals that were sent to the task, but never read.
+    """
     if isinstance(task.stored, Steps):
         task.stored.check_finished()
         task.stored.waits.run_last_checks()
@@ -44,16 +47,19 @@ async def check_finished_async(run: Run, task: Task[Any], cells: memoryview[int]
 
 
 async def wait_for_clean_ups(run: Run, task: Task[Any], cells: memoryview[int]) -> None:
-    """After an async handler with steps has raised, waits for its other asyncio tasks to clean up."""
+    """After an async handler with steps has raised, waits for its other asyncio tasks to clean up.
+
+    ``cells`` are the cells of the board.
+    """
     if isinstance(task.stored, Steps):
         await stepped(task.stored.ledger.suspension.wind_up(), cells, run.board_row + 1)
 
 
 def prepare_retry_if_overdue(run: Run, now_ns: int) -> None:
-    """Deletes a timed-out sync handler's unhandled step errors, so that its retry runs those steps again.
+    """Makes the retry of a timed-out sync handler run its failed steps again, not replay their errors.
 
-    The retry would otherwise replay the stored errors. They are deleted while the handler still runs, because
-    a stuck thread is killed together with its worker.
+    This cannot wait for the attempt's end, which never comes if the thread is stuck and its worker is killed.
+    Errors that the handler has already handled stay stored.
     """
     if run.opened is not None and now_ns - run.started_ns > run.handler.timeout * 1e9:
         steps, run.opened = run.opened(), None

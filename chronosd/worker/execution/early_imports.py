@@ -78,7 +78,7 @@ class _Renewal:
         self._has_threads = threading.active_count() > 1
         """Whether other threads are running, as under the launcher ``opentelemetry-instrument``.
 
-        The libraries' locks are then not swapped for gevent's, because those threads may be using them.
+        Those threads may be using existing locks, so this class then replaces no lock objects with gevent's.
         """
 
     def renew_attributes(self, owner: Any) -> None:

@@ -57,15 +57,18 @@ def outcome_of_error(run: Run, task: Task[Any], error: BaseException) -> Outcome
 
 
 def outcome_before_steps(run: Run) -> Outcome:
-    """Returns the outcome of a run whose task is cancelled before its handler has reached a step."""
+    """Returns the outcome for a task that is cancelled before this attempt has reached a step.
+
+    It is `CLEANS_UP` if an earlier attempt has noted that the task has a clean-up, and otherwise `CANCELLED`.
+    """
     return CLEANS_UP if has_clean_up(run.stored or {}) else CANCELLED
 
 
 def survives_cancellation(run: Run, outcome: Outcome | None) -> bool:
     """Whether a sync handler's outcome is kept although its task was cancelled while the handler ran.
 
-    A success is kept. So are going to sleep and asking for a clean-up attempt, because the script that writes
-    these outcomes applies the cancellation itself.
+    A success is kept. A sleep and `CLEANS_UP` are kept too, because Redis applies the cancellation when it
+    stores them.
     """
     if run.adapted and run.adapted.stopped:
         return True  # it has no outcome: another worker reports it
@@ -75,8 +78,9 @@ def survives_cancellation(run: Run, outcome: Outcome | None) -> bool:
 def _outcome_of_request(run: Run, task: Task[Any], frozen: Outcome | None) -> Outcome:
     """Returns the outcome of a handler that has raised after its task was cancelled.
 
-    ``frozen`` is the outcome that the task's steps have decided, if any. If the task was just going to sleep,
-    that outcome may be kept: lua/retry.lua stores the sleep, and then cancels the sleeping task.
+    That is `CANCELLED`, or `CLEANS_UP` if the task needs another attempt to clean up. But if ``frozen``, the
+    outcome that its steps have decided, is a resumable sleep, that is returned. lua/retry.lua stores the
+    sleep, and then cancels the task.
     """
     if not isinstance(task.stored, Steps):
         return outcome_before_steps(run)

@@ -61,10 +61,10 @@ def report_if_final(run: Run, outcome: Outcome | None, error: BaseException | No
 
 
 def report_overruns(runs: Iterable[Run], config: Config) -> None:
-    """Reports to ``logging`` and Sentry each last attempt that is about to be killed for its timeout.
+    """Reports the sync tasks that are about to be killed for their timeout, and will not be retried.
 
-    This concerns only sync handlers. The report is sent half-way through ``kill_grace``, because it needs
-    time to leave the process.
+    The report goes to ``logging`` and Sentry half-way through ``kill_grace``, because it needs time to leave
+    the process.
     """
     limit_at = time.monotonic() - config.kill_grace / 2
     for run in runs:

@@ -33,9 +33,10 @@ _attempt: ContextVar[_Attempt | None] = ContextVar("chronosd_flask_attempt", def
 
 
 def push() -> None:
-    """Pushes a new Flask application context for an attempt, with a copy of the inherited ``g``.
+    """Gives an attempt its own Flask application context, if the application has left one pushed.
 
-    Does nothing if no context is inherited. Exceptions of signal receivers propagate.
+    The new context gets a copy of that context's ``g``. Exceptions from receivers of Flask's signals
+    propagate.
     """
     inherited = _current()
     if inherited is None:

@@ -25,10 +25,10 @@ _forking = threading.local()
 
 
 def prepare() -> None:
-    """Installs the fork hooks that reset the worker's signal handlers in the application's child processes.
+    """Makes the processes that the application forks drop the worker's signal handlers.
 
-    Call it before the application is imported, so that children keep the handlers that the application
-    installs.
+    All signal handlers that exist now count as the worker's. So call this before the application is imported
+    and installs its own.
     """
     for signum in signal.valid_signals():
         reset_in_children(signum)

@@ -26,7 +26,10 @@ import gevent.socket
 from chronosd.ipc.link import MAX_PAUSE_S
 
 _LATE_S = 0.2
-"""How much later than requested the event loop must resume for the delay to count as a pause."""
+"""How late the event loop must resume to count as blocked by other greenlets.
+
+After such a *pause*, the loop briefly runs without yielding, to catch up.
+"""
 _OWN_SHARE = 0.05
 _MAX_OWN_S = 0.5
 
@@ -43,10 +46,7 @@ class GreenSelector(gevent.monkey.get_original("selectors", "DefaultSelector")):
         After such a pause, the loop briefly runs without yielding to them. The value then returns to 0.
         """
         self.successor: gevent.Greenlet | None = None
-        """The greenlet to which the event loop passes the thread next, before any other greenlet.
-
-        It has not entered its handler yet.
-        """
+        """A greenlet that is about to call its handler, and runs first when the event loop next yields."""
         self._waiting: deque[gevent.Greenlet] = deque()
         self._own_until = 0.0
         self._polled_at = self._handled_until = time.monotonic()

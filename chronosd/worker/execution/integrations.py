@@ -16,7 +16,7 @@ from chronosd.worker.execution import flask_context, forks, sentry
 
 
 class Integrations:
-    """Manages Flask's context and Sentry's scope for each attempt, and ends forks that leave the handler.
+    """The hooks around each attempt that manage Flask's context, Sentry's scope and forked children.
 
     Args:
         is_in_process: the worker runs in the application's process, and recognizes a fork by its pid.
@@ -50,7 +50,8 @@ class Integrations:
     def on_error(self, error: BaseException) -> None:
         """Records the attempt's exception for Flask's teardown functions.
 
-        In a child process that the handler has forked, it exits the process instead.
+        If the handler has forked and the child has raised, the child exits here, or it would become a second
+        worker.
         """
         self.after_handler(error)
         flask_context.note_error(error)

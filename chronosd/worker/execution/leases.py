@@ -22,7 +22,9 @@ _LOOP_BEAT = int(Cell.LOOP_BEAT)  # when the event loop last responded; 0 before
 
 
 class Leases:
-    """Tracks when the worker may last have lost leases, and so which unstarted runs must be verified.
+    """Tracks whether other workers may have taken over this worker's unstarted runs.
+
+    That can happen while the event loop is blocked, or while Redis does not answer.
 
     Args:
         max_pause_s: an event loop that has not responded for longer counts as blocked.
@@ -38,7 +40,7 @@ class Leases:
         """
 
     def unverify(self) -> None:
-        """Requires all unstarted runs' leases to be verified, since other workers may have their tasks."""
+        """Makes the worker ask Redis whether it still owns its unstarted runs, before it starts them."""
         self.unverified_ns = time.monotonic_ns()
 
     def note_responsive(self, now_ns: int) -> None:

@@ -54,7 +54,10 @@ class AdaptedRun:
     The interrupted worker exits, so a new worker tells Celery. Such a run has no outcome.
     """
     subject: tuple[str, str] | None = None
-    """The id and name that Celery uses for the task that this run concerns, to be shown in the history."""
+    """Celery's id and name of the task, for the history.
+
+    If the run only reports a revocation, they are those of the revoked task.
+    """
     ending: tuple[str, str] | None = None
     """How the Celery task ended, and its result or error, for the history.
 
@@ -99,7 +102,7 @@ class Run:
     """
     requeues: int = 0
     has_overrun: bool = False
-    """Whether the task's last crash was a kill for exceeding its own timeout."""
+    """Whether the task's last crash was a timeout: its worker was killed because this task ran too long."""
     started_ns: int = 0
     """The monotonic time at which the run's handler was entered; 0 until then."""
     aio: asyncio.Task[None] | None = None
@@ -111,16 +114,19 @@ class Run:
     is_cleaning_up: bool = False
     """Whether the task was cancelled during a step, and is cleaning up in this same attempt.
 
-    ``cancelled`` is then reset, so that it can record a timeout or drain during the clean-up.
+    The field ``cancelled`` is cleared meanwhile, since a timeout or a drain may still stop the clean-up.
     """
     opened: ref[Steps] | None = None
-    """A weak reference to a sync handler's `Steps`, if any, until they have been told of a timeout."""
+    """A weak reference to a sync handler's `Steps`, through which the event loop reports a timeout.
+
+    It is None before the handler's first step, and after that report.
+    """
     is_reported: bool = False
     """Whether the task's failure has already been reported to the application's ``logging`` and Sentry."""
     dropped: bool = False
     """Whether the run's lease is lost, so that its outcome is not written."""
     thread: int = 0
-    """The pool's number, from 1, for the thread that is executing the run's sync handler; else 0."""
+    """The number, from 1, of the thread that is executing the run's sync handler; 0 if there is none."""
     is_measured: bool = False
     """Whether ``concurrency: auto`` measures the run's CPU time.
 

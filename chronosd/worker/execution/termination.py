@@ -21,9 +21,12 @@ from chronosd.handlers.outcome import Failed, from_exception
 from chronosd.linux import IS_UNIX
 
 _LOOP_S = 1.0
-"""How long a failed handler's thread waits for the main thread to handle a SIGTERM, the possible cause."""
+"""How long a failed handler's thread waits for the event loop to handle any pending SIGTERM."""
 _SENDER_S = 0.5
-"""How long to wait for the worker's own SIGTERM, after a handler's subprocess has died of SIGTERM."""
+"""How long a worker waits for SIGTERM after a handler's subprocess has died of that signal.
+
+A platform that stops all processes may signal the subprocess first.
+"""
 _POLL_S = 0.005
 _DIED_OF_SIGTERM = (-signal.SIGTERM, 128 + signal.SIGTERM)
 """The return codes that show a death by SIGTERM: directly, and as a shell reports it."""
@@ -56,14 +59,15 @@ def watch(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def explains(error: BaseException, *, may_retry: bool) -> bool:
-    """Whether a SIGTERM to all processes may have caused a handler's exception.
+    """Whether a handler may have failed only because the platform, such as systemd, is stopping everything.
 
-    `SkipRetry` and `RetryIn` never count. In a thread, this function may block briefly to wait for the
-    worker's own SIGTERM. On an event loop it cannot, so await `expect_signal` first.
+    The sign is that the worker itself has received SIGTERM. In a thread, this function may block briefly to
+    wait for that signal. On an event loop it cannot, so await `expect_signal` first. The result is always
+    False for `SkipRetry` and `RetryIn`.
 
     Args:
-        may_retry: whether the task's options allow a retry. If not, the exception counts only if it shows
-            that a subprocess died of SIGTERM.
+        may_retry: whether the task's options allow a retry. If not, ``error`` must also show that a
+            subprocess died of SIGTERM.
     """
     if not (may_retry or _names_sigterm(error)) or not _has_started_processes():
         return False
@@ -73,9 +77,10 @@ def explains(error: BaseException, *, may_retry: bool) -> bool:
 
 
 async def expect_signal(error: BaseException) -> None:
-    """Waits briefly for the worker to get SIGTERM too, if ``error`` shows that a subprocess died of it.
+    """Waits briefly for SIGTERM, if ``error`` shows that a subprocess has died of that signal.
 
-    If the calling asyncio task is cancelled, the wait ends without raising.
+    If the worker gets it too, the platform is stopping all processes, and the task is not at fault.
+    Cancelling the calling asyncio task ends the wait without raising.
     """
     if _has_arrived or not _names_sigterm(error):
         return

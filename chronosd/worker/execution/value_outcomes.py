@@ -33,11 +33,14 @@ class ValueOutcomes:
 
     def __init__(self) -> None:
         self.max_payload = 0
-        """The setting ``max_payload``. Results may be this large if it exceeds their usual size limit."""
+        """The setting ``max_payload``. A value above 1 MiB also raises the size limit of results."""
         self.makes_previews = False
         """Whether a short preview of each result is stored in `Run.result_text`, for the history."""
         self._checked_kinds: set[str] = set()
-        """The kinds whose first discarded result has been checked, to warn if that result is not JSON."""
+        """The kinds that have already returned a result that nothing stores or receives.
+
+        Only the first such result is encoded, in order to warn if it is not JSON.
+        """
 
     def outcome_of(self, run: Run, value: Any) -> Outcome:
         """Returns the outcome of a handler that has returned a value other than None.
