@@ -80,8 +80,8 @@ def note_awake(worker: WorkerState, names: Collection[str] | None, number: int) 
 def lose_entries(worker: WorkerState, entries: NamedEntries, *, was_fresh: bool) -> None:
     """Drops the runs whose leases are lost: async handlers are cancelled, and outcomes are not written.
 
-    ``was_fresh`` means that the leases vanished before they expired, so Redis may have lost data. A started
-    run then continues if its task is gone from Redis, since no other worker can repeat it.
+    ``was_fresh`` means that the leases had not expired, so Redis itself may have lost data. In that case, a
+    started run is dropped only if its task still exists, since otherwise no worker could repeat it.
     """
     running: list[Run] = []
     for key, run in _find(worker, entries):

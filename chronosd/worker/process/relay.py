@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 _log = log.get_logger("chronosd.worker")
 
 _FIRST_PASS_S = 1.5
-"""How long the first pass over the outbox tables may continue although the worker is stopping.
+"""How long the relay's first pass over the outboxes may continue although the worker is stopping.
 
-A busy worker with a low ``recycle.max_tasks`` would otherwise exit before it connects to the database.
+With a backlog and a low ``recycle.max_tasks``, no worker would otherwise live long enough to send any rows.
 """
 _CLOSE_S = 0.4
 """How long an exiting worker waits for the outbox thread to close an async database connection."""
@@ -84,10 +84,10 @@ class OutboxThread:
         self._stopped.set()
 
     async def wait_closed(self) -> None:
-        """Waits briefly, after `stop`, for the outbox thread to finish its first pass and disconnect.
+        """Waits briefly, after `stop`, for the outbox thread to disconnect from async databases.
 
-        An open async connection may keep the application's database pool from closing, or the process from
-        ending.
+        An open connection may keep the application's database pool from closing, or the process from ending.
+        If the worker is very young, the thread first gets time for one pass: see `_FIRST_PASS_S`.
         """
         await self._join(self._first_pass_until)
         if any(relay.is_async for relay in self._relays.values()):
@@ -145,7 +145,7 @@ class OutboxThread:
         }
 
     def _note(self, name: str, error: str) -> None:
-        """Records a database's current error, or "" for none, and logs only when it changes."""
+        """Records the current error of the database ``name``, or "" for none, and logs only changes."""
         if error and self._errors.get(name) != error:
             _log.warning("outbox failed", database=name, error=error)
         if error:

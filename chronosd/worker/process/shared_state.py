@@ -72,9 +72,9 @@ def _identity() -> tuple[int, int] | None:
 
 
 class _PyplotCheck:
-    """Warns once if a new pyplot figure is opened while sync handlers run.
+    """Warns once if a new pyplot figure is opened while sync handlers run, as pyplot is not thread-safe.
 
-    An import of pyplot proves nothing, because pandas and seaborn import pyplot even if they draw on the
+    A mere import of pyplot causes no warning, because pandas and seaborn import it even if they draw on the
     caller's own figure.
     """
 

@@ -21,8 +21,8 @@ class UtilizationMeter:
         """Returns how busy the worker's CPU is, in percent, for the autoscaler.
 
         This is the share of one core used since the last call, or the governor's estimate if that is higher.
-        It is 100 while a task must run alone. It is also 100 if the core is full and one of the tasks is
-        under a ``max_in_flight`` or an ordered key.
+        It is 100 while a task must run alone. The estimate may omit tasks with a ``max_in_flight`` or an
+        ordered key, so it is also 100 if such a task runs in a CPU-bound worker.
         """
         worker, cpu_s, now = self._worker, time.process_time(), time.monotonic()
         of_core = (cpu_s - self._cpu_s) / max(now - self._measured_at, 0.1)  # the first call follows at once
@@ -36,7 +36,7 @@ class UtilizationMeter:
     def crowded(self) -> int:
         """Returns how many tasks under a ``max_in_flight`` or an ordered key would run faster elsewhere.
 
-        The worker's core suffices for only one CPU-bound task.
+        Such tasks can pile up in one worker, where the GIL lets only one of them compute at a time.
         """
         others = self._worker.computing_tasks - 1
         return min(others, self._limited_tasks()) if others > 0 else 0
