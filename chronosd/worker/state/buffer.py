@@ -11,8 +11,8 @@ from chronosd.worker.execution.run import Run
 class Buffer:
     """The runs that wait in a worker to be started, in the order in which they will start.
 
-    The hot path reads ``runs`` directly, and the methods that it calls for every task are the deque's own.
-    With a Python method for each change to each part, empty tasks ran 4 % slower.
+    The hot path reads ``runs`` directly, and calls the deque's own methods. Wrapping every change to the
+    worker's state in a Python method made no-op tasks 4 % slower.
     """
 
     def __init__(self) -> None:
@@ -27,9 +27,9 @@ class Buffer:
         That function assigns the attribute directly, for speed, because it does so for every task.
         """
         self.wakes_when_empty = False
-        """Whether the end of a run wakes the worker's loop only once the buffer is empty.
+        """Whether ended runs leave the worker's loop asleep until the buffer is empty.
 
-        The next cycle then carries a full batch.
+        The next cycle can then acknowledge and fetch many tasks at once.
         """
         self.review_at = 0.0
         """The monotonic time at which the worker next considers requeueing runs that cannot start.

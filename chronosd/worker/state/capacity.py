@@ -44,7 +44,7 @@ class Capacity:
         self.starts_left += 1
 
     def occupy(self) -> None:
-        """Takes a slot for `end` to free, for a run that is being ended without having started."""
+        """Counts a run as active although it ends without starting, to balance the coming call of `end`."""
         self.active += 1
 
     def end(self) -> None:

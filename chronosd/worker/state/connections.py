@@ -32,7 +32,10 @@ class Confirmations:
     task: asyncio.Task[None] | None = None
 
     def add(self, storing: Storing, start: Callable[[], asyncio.Task[None]]) -> None:
-        """Queues step results for confirmation, and calls ``start`` unless an asyncio task is confirming."""
+        """Adds step results to those that await confirmation.
+
+        ``start`` creates the asyncio task that confirms them, and is called only if none is running.
+        """
         self.waiting.append(storing)
         if self.task is None or self.task.done():
             self.task = start()
@@ -42,7 +45,7 @@ class Confirmations:
         return self.waiting.popleft()
 
     def retry(self, results: Iterable[Storing]) -> None:
-        """Queues step results again, after their confirmation has failed."""
+        """Puts step results back among those that await confirmation, after a confirmation has failed."""
         self.waiting += results
 
 

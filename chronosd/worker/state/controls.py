@@ -27,7 +27,7 @@ class QueueControls:
         """The fewest workers that this pool runs. Each may take an equal share of a ``max_in_flight``."""
         self._yield_at = [now + YIELD_S] * len(names)
         self.limits = [Limit.of(config.queues[name]) for name in names]
-        """For each queue, its ``rate_limit`` and ``max_in_flight`` as a whole; None if it has neither."""
+        """For each queue, its queue-wide ``rate_limit`` and ``max_in_flight``; None if it has neither."""
         self.unlimited = frozenset(queue for queue, limit in enumerate(self.limits) if limit is None)
         self.has_limits = len(self.unlimited) < len(self.limits)
         self.needs_key_limits = [KeyLimits.of(config.queues[name]) is not None for name in names]
@@ -57,15 +57,18 @@ class QueueControls:
         return (limit is not None and limit.interval_us > 0) or queue in self.key_limited
 
     def defer_yield(self, queue: int, now: float) -> None:
-        """Restarts the timer after which `refill` gives up one of a queue's slots to other workers."""
+        """Lets the worker keep its ``max_in_flight`` slots in a queue for another `YIELD_S`.
+
+        After that time, `refill` gives one up, so that other workers get tasks too.
+        """
         self._yield_at[queue] = now + YIELD_S
 
     def refill(self, queue: int, max_in_flight: int, *, ended: int, left: int, now: float) -> int:
         """Returns how many tasks to fetch in place of ``ended`` tasks, in a queue with ``max_in_flight``.
 
-        ``left`` is the number of the queue's tasks that the worker still holds. So that one worker cannot
-        keep all slots during a backlog, it takes at most its share of the limit. Once per `YIELD_S`, it also
-        fetches one task fewer. The supervisor offers the rest to other workers.
+        ``left`` is the number of the queue's tasks that the worker still holds. One worker must not keep all
+        slots during a backlog, so it holds at most the limit divided by the number of workers. Every
+        `YIELD_S` it also gives up one slot. The supervisor offers the unused slots to other workers.
         """
         count = min(ended, -(-max_in_flight // self._workers) - left)
         if now >= self._yield_at[queue]:

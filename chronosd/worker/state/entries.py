@@ -113,10 +113,10 @@ class Entries:
                     self._tally.count(unrunnable.counter)
 
     def refused(self, queue: int, entries: Iterable[bytes]) -> None:
-        """Frees the rows of entries without a run, after Redis has rejected their acknowledgement.
+        """Frees the board rows of tasks that cannot run, after Redis has rejected the write that ends them.
 
-        Otherwise a queue that is full of undecodable messages, and whose dead letters Redis rejects, would
-        fill the board and keep all other tasks from running.
+        The error may last, as when a key has the wrong type. A queue full of undecodable messages would then
+        fill the board, and keep all other tasks from running.
         """
         for entry in entries if self.unrunnable else ():
             unrunnable = self.unrunnable.get((queue, entry))

@@ -37,7 +37,7 @@ class Inbox:
 
     def __init__(self, queues: int) -> None:
         self.requested = 0
-        """How many tasks the overlapping cycles that await their replies may bring."""
+        """The number of tasks that pipelined fetches have requested, and whose replies are outstanding."""
         self.delivered: list[EntryKey] = []
         """The entries that Redis has delivered without their messages, which the next cycle fetches."""
         self.arrived: list[Arrival] = []
@@ -64,17 +64,17 @@ class Inbox:
         return self.requested + len(self.delivered) + self.arrived_count + len(self.body_reads)
 
     def entry_keys(self) -> Iterator[EntryKey]:
-        """Yields the key of every entry in the inbox."""
+        """Yields (queue index, entry id) for every entry in the inbox."""
         yield from self.delivered
         yield from ((queue, task.entry) for queue, tasks, _ in self.arrived for task in tasks)
         yield from self.body_reads
 
     def request(self, count: int) -> None:
-        """Reserves capacity for the ``count`` tasks that a pipelined cycle has requested, until its reply."""
+        """Counts ``count`` requested tasks against the worker's free slots, until their fetch is answered."""
         self.requested += count
 
     def end_request(self, count: int) -> None:
-        """Releases the capacity that `request` reserved. Call it just before the cycle's reply is handled."""
+        """Undoes `request`. Call it just before the reply to that fetch is handled."""
         self.requested -= count
 
     def add_delivered(self, keys: Iterable[EntryKey]) -> None:
@@ -82,13 +82,16 @@ class Inbox:
         self.delivered += keys
 
     def add_stopped(self, queue: int, task: StoppedTask) -> None:
-        """Adds a stopped task of an earlier worker, to be taken over before this worker's first cycle."""
+        """Adds a task that was interrupted in an earlier worker, for this worker to report to Celery.
+
+        The worker claims the task's entry before its first cycle.
+        """
         self.stopped[queue, task.entry.encode()] = task
 
     def keep_stopped(self, keys: Sequence[EntryKey]) -> None:
-        """Keeps the interrupted tasks that this worker has taken over from an exited one; forgets the rest.
+        """Reduces ``stopped`` to the entries in ``keys``, which this worker has succeeded in claiming.
 
-        The next cycle reads their messages, so that this worker can tell Celery how they ended.
+        The next cycle reads their messages, so that this worker can tell Celery how the tasks ended.
         """
         self.stopped = {key: self.stopped[key] for key in keys}
         self.add_delivered(keys)
@@ -98,8 +101,9 @@ class Inbox:
     ) -> dict[int, list[bytes]]:
         """Removes and returns the entries whose messages the next cycle must read, keyed by queue.
 
-        Redis has delivered only their ids, as a blocking read does. Duplicates and entries that the worker
-        already holds are dropped. The entries of queues in backoff stay in the inbox.
+        Redis has delivered only their ids. A blocking read and a search for lost replies may find the same
+        entry, so duplicates are dropped, as are entries that the worker already holds. The entries of queues
+        in backoff stay in the inbox.
         """
         found: dict[int, list[bytes]] = {}
         later: list[EntryKey] = []

@@ -48,11 +48,11 @@ class IsolationWaits:
         return FIRST_WAIT_S if waited_s is None else 2 * waited_s
 
     def cooldown_s(self, now: float) -> float:
-        """Returns the delay for a task that needs the worker to itself; 0 if the worker may wait for it.
+        """Returns by how long to postpone a task that must run alone; 0 if the worker may make room now.
 
-        The worker fetches nothing while it waits for its other tasks to end. So for a while after each such
-        wait, it postpones these tasks at once. The delay is at most `FIRST_WAIT_S`, because another worker
-        may be free.
+        To make room, the worker stops fetching until its other tasks have ended. That is costly, so a
+        cooldown follows. The delay is the rest of the cooldown, but at most `FIRST_WAIT_S`, because another
+        worker may be free.
         """
         return max(0.0, min(self._cooldown_ends_at - now, FIRST_WAIT_S))
 
@@ -88,7 +88,7 @@ class Isolation:
         self.run: Run | None = None
         self.waits = IsolationWaits()
         self.last_attempt_lock: LastAttemptLock | None = None
-        """The lock that lets only one of a pool's workers at a time run a task that has repeatedly hung.
+        """The lock that lets only one of a pool's workers at a time run a last attempt after a timeout.
 
         None if this worker does not use the lock, as with ``concurrency: 1``.
         """
@@ -98,17 +98,17 @@ class Isolation:
 
     @property
     def is_set_aside(self) -> bool:
-        """Whether a successor has replaced this worker, because a task's last attempt occupies it."""
+        """Whether the supervisor has replaced this worker, which now only finishes a task's last attempt."""
         return self._leave is not None
 
     def share(self, lock: LastAttemptLock) -> None:
-        """Sets the pool's lock that allows only one last attempt of a repeatedly hanging task at a time."""
+        """Sets the lock that lets only one worker of a pool at a time run a last attempt after a timeout."""
         self.last_attempt_lock = lock
 
     def set_aside(self, leave: Callable[[], object]) -> None:
-        """Records that a successor has replaced this worker, because a task's last attempt occupies it.
+        """Records that the supervisor has replaced this worker, which only finishes a task's last attempt.
 
-        That attempt may now wait indefinitely for the other runs to end. ``leave`` drains the worker. It is
+        That attempt may wait indefinitely for the other runs to end. ``leave``, which drains the worker, is
         called after the attempt, or at once if the attempt is already over.
         """
         self._leave = leave

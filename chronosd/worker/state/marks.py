@@ -22,12 +22,12 @@ class PendingMarks:
         self._started: list[Run] = []
         """The runs that have started since the last cycle was composed."""
         self.add_started = self._started.append
-        """Adds a run that has just started.
+        """Records that a run has just started.
 
-        If it is still running in the cycle after the next, it is marked.
+        The cycle after the next writes its running mark, unless the run has ended by then.
         """
         self._due: list[Run] = []
-        """The runs that the next cycle marks if they are still running, and so have outlasted a cycle."""
+        """The runs that get their running mark in the next cycle, unless they have ended by then."""
 
     @property
     def has_unmarked(self) -> bool:
@@ -45,9 +45,9 @@ class PendingMarks:
         return taken
 
     def take_due(self, running: Collection[Run]) -> list[Run]:
-        """Returns the runs that have outlasted a cycle, and that the new cycle must mark as running.
+        """Removes and returns the runs whose running marks the new cycle must write.
 
-        Call it once for each cycle.
+        These have been running since before the previous cycle. Call it once for each cycle.
         """
         due = [run for run in self._due if run in running]
         self._due = self._started.copy()

@@ -39,5 +39,5 @@ class Recovery:
         self.lost_replies.update(queues)
 
     def note_found(self, queue: int) -> None:
-        """Records that the worker has found all entries that a queue's unanswered fetches had delivered."""
+        """Lets the worker fetch from a queue again, now that it knows which tasks a lost reply contained."""
         self.lost_replies.discard(queue)

@@ -33,7 +33,7 @@ class Batch:
     resent: bool = False
     """Whether Redis may have executed the command before.
 
-    An entry that is already acknowledged then does not mean that the lease was lost.
+    If so, an entry that is no longer pending does not prove that its lease was lost.
     """
     has_records: bool = False
     """Whether the command adds records to the history. Such a batch is dropped if Redis rejects it."""
@@ -44,7 +44,7 @@ class Batch:
 
 
 class PendingWrites:
-    """Collects writes until a cycle takes them as batches, and takes back the batches that have failed."""
+    """Collects a worker's writes, and hands them to each cycle as batches. Failed batches are resent."""
 
     def __init__(
         self,
