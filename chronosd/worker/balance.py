@@ -26,9 +26,10 @@ WAIT_S = 0.1
 """How long a worker leaves tasks for another worker of its pool, before it stops counting on that worker."""
 
 COMPUTING_WAIT_S = 1.0
-"""How long a worker leaves tasks for another worker while its own threads are computing.
+"""How long a CPU-bound worker waits for a less loaded worker to fetch its share of a burst.
 
-This is longer than `WAIT_S`, because the machine is busy, and the tasks would gain little by starting here.
+This is longer than `WAIT_S`, because the machine is busy, and more tasks would only compete for this worker's
+core.
 """
 
 _COMPUTING = 0.05  # share of a core; a computing thread may get no more on a crowded machine
@@ -39,12 +40,12 @@ _log = log.get_logger("chronosd.worker")
 
 
 class _Wait(NamedTuple):
-    """A snapshot of the moment at which the worker began to leave tasks to other workers."""
+    """The clocks and counters at the moment when a worker began to wait for others to fetch their share."""
 
     began_at: float
     threads_cpu_s: float
     received: dict[int, int]
-    """How many tasks each less loaded worker had ever fetched when the wait began, keyed by its row."""
+    """Each less loaded worker's total of fetched tasks at ``began_at``, keyed by its offset in `Loads`."""
 
 
 class Balancer:
@@ -109,10 +110,11 @@ class Balancer:
                 self._wait = None
 
     def poll_s(self, without: Collection[int]) -> float | None:
-        """Returns the seconds until the next fetch if the worker must poll, or None if it may block.
+        """Returns the seconds until the worker's next poll, or None if it may use a blocking read.
 
-        A blocking read would take tasks that are meant for less loaded workers. Queues in ``without`` are
-        ignored.
+        A blocking read takes any new task. So the worker polls while it is leaving tasks to less loaded
+        workers, and briefly after its load has risen above average. Tasks left in the queues ``without`` do
+        not count.
         """
         now = time.monotonic()
         if self._wait is not None and not self.withheld.issubset(without):
@@ -130,7 +132,10 @@ class Balancer:
         return -sum(siblings) > len(siblings)
 
     def _watch(self, loads: Loads) -> None:
-        """Stops leaving tasks in the queues for less loaded workers that have fetched nothing for a while."""
+        """Checks that the less loaded workers fetch the tasks that this worker leaves for them.
+
+        A worker that fetches nothing for a while is marked as unavailable, so no more tasks are left for it.
+        """
         wait, now = self._wait, time.monotonic()
         if wait is not None and now - wait.began_at < WAIT_S:
             return

@@ -44,9 +44,9 @@ from chronosd.worker.state.worker import WorkerState
 from chronosd.worker.state.writes import Batch
 
 MIN_TO_OVERLAP = 8
-"""The number of tasks in one reply from which cycles may *overlap*.
+"""The fewest tasks that one reply must bring for the worker to pipeline its cycles.
 
-The next cycle is then sent before those tasks run.
+The next cycle is then sent before those tasks run, so the cycles *overlap*.
 """
 
 MAX_UNDER_WAY = 2
@@ -139,10 +139,10 @@ def _plan_fetches(
 
 
 def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
-    """Lets the cycle fetch a new task for each task that it acknowledges in a queue with ``max_in_flight``.
+    """Lets the cycle fetch a new task for each ended task of a queue with ``max_in_flight``.
 
-    The worker thus need not wait for the supervisor's next offer. It takes no more than its equal share of
-    the limit, so that the other workers get tasks too.
+    The worker thus need not wait for the supervisor's next offer. Each worker is held to an equal share of
+    the limit, so that the others get tasks too.
     """
     for batch in batches:
         index, limit = batch.queue, worker.controls.limits[batch.queue]
@@ -158,9 +158,10 @@ def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
 
 
 def _had_own_core(worker: WorkerState, batch: Batch) -> bool:
-    """Whether the ended tasks in ``batch`` were CPU-bound, and no other task computes in this worker.
+    """Whether the tasks that ``batch`` acknowledges have had this worker's core to themselves.
 
-    Only tasks that counted towards a ``max_in_flight`` or occupied an ordered key qualify.
+    That is assumed if all were CPU-bound, and no other task computes now. It is False for tasks that have
+    neither a ``max_in_flight`` nor an ordered key.
     """
     return worker.spreader.have_computed(_runs_of(worker, batch)) and not worker.computing_tasks
 
@@ -189,10 +190,10 @@ def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, 
 
 
 def _review_left_slots(worker: WorkerState, batches: Sequence[Batch]) -> int:
-    """Decides whether the worker lets other workers replace its ended CPU-bound tasks in a limited queue.
+    """Decides whether a busy worker leaves the next task of a limited queue to another worker.
 
-    A worker with a busy core does so to spread the tasks of a ``max_in_flight`` or of ordered keys. Returns
-    how many tasks the cycle may still fetch from that queue.
+    This spreads CPU-bound tasks over the cores: see `chronosd.worker.spread`. Returns how many tasks the
+    cycle may still fetch from that queue.
     """
     ended: dict[int, list[Run | None]] = {}
     for batch in batches:
@@ -202,7 +203,10 @@ def _review_left_slots(worker: WorkerState, batches: Sequence[Batch]) -> int:
 
 
 def _spare_left_slots(worker: WorkerState, counts: dict[int, int], allowed: int) -> None:
-    """Caps the number of tasks to fetch from a limited queue, so that other workers get its free slots."""
+    """Fetches less from the limited queue whose next task this worker is leaving to another worker.
+
+    ``counts`` has the number of tasks to fetch from each queue. That queue's number is capped at ``allowed``.
+    """
     queue = worker.spreader.queue
     if queue is None:
         return
@@ -222,10 +226,9 @@ def _new_tasks_by_queue(
     """Returns how many new tasks to fetch from each queue, keyed by the queue's index.
 
     Args:
-        delivered: how many tasks from blocking reads this cycle also loads. They need capacity too, but are
-            missing from the worker's own counts at this moment.
-        is_idle: the cycle writes nothing. It then skips the occasional check of the queues that the
-            supervisor has reported as empty.
+        delivered: the number of tasks that blocking reads have delivered, and that this cycle loads. They
+            need slots too, but ``worker.free_slots`` omits them at this moment.
+        is_idle: the cycle writes nothing. If all queues are empty too, sleeping queues are not polled again.
     """
     being_read = worker.connections.being_read if worker.connections.blocking_reads else ()
     runs_task_alone = worker.isolation.run is not None  # a task that has crashed workers before
@@ -298,7 +301,8 @@ def _divide_within_resources(
 ) -> dict[int, int]:
     """Divides ``total`` new tasks among the queues, and caps each part by the free CPU time and memory.
 
-    Only queues that are known to have work are capped, each by the cost of its own tasks.
+    Each queue's cap depends on the cost of its tasks; a queue that seems empty has none. ``skipped`` queues
+    get no tasks. For ``delivered`` and ``is_idle``, see `_new_tasks_by_queue`.
     """
     now = time.monotonic()
     bounds = {

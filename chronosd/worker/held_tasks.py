@@ -54,9 +54,10 @@ async def review_buffer(worker: WorkerState) -> None:
 
 
 async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool:
-    """Whether to keep a queue's buffered tasks that cannot start, since requeueing would delay them more.
+    """Whether the worker should keep a queue's buffered tasks, although they cannot start yet.
 
-    ``age_s`` is the time since the first of them was fetched.
+    A requeued task joins the end of its queue, so it is better kept while older tasks still wait there.
+    ``age_s`` is the time since the first buffered task was fetched.
     """
     if worker.controls.is_timed(queue) or (queue in worker.controls.indexed and age_s > _INDEXED_S):
         return False
@@ -68,9 +69,9 @@ async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool
 
 
 async def look_ahead(worker: WorkerState, governor: Governor) -> None:
-    """Inspects the queues whose tasks are held back for CPU time or memory, to find tasks that could start.
+    """Searches the queues for cheap tasks that are stuck behind tasks lacking CPU time or memory.
 
-    The next cycle may then fetch from each such queue, up to the last task that could start.
+    The next cycle may then fetch each such cheap task, together with all tasks in front of it.
     """
     now, since = time.monotonic(), governor.limited_since
     if since is None or now < max(since + _FIRST_POLL_S, governor.poll_at) or not worker.mode.is_fetching:
@@ -94,10 +95,10 @@ async def look_ahead(worker: WorkerState, governor: Governor) -> None:
 
 
 def _up_to_last_startable(worker: WorkerState, governor: Governor, queue: int, kinds: Sequence[str]) -> int:
-    """Returns how many of a queue's next tasks to fetch, in order to reach the last one that could start.
+    """Returns the position of the last of a queue's next tasks that has CPU time and memory; 0 for none.
 
-    ``kinds`` are the kinds of those tasks, in order. Of a kind that needs much memory, only the first task is
-    assumed to fit.
+    Tasks are fetched in order, so that many must be fetched to reach it. ``kinds`` are the next tasks' kinds.
+    Of a kind that needs much memory, only the first task is assumed to fit.
     """
     count, seen = 0, set[str]()
     for position, kind in enumerate(kinds, 1):

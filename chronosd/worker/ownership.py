@@ -30,7 +30,7 @@ class Unwritten(NamedTuple):
     run: Run | None
     """The entry's run; None if the entry never became a run."""
     counted: CountedOutcome | None
-    """The outcome for the metrics, had Redis applied the transition; None for a requeued task."""
+    """The outcome that the metrics were going to count, such as a success; None for a requeued task."""
 
 
 async def verify_leases(worker: WorkerState) -> None:

@@ -40,7 +40,8 @@ from chronosd.config.schema import Config
 MAX_ASKED = 8
 """The maximum number of non-empty queues that one cycle fetches from.
 
-A fetch costs the server as much as two tasks do.
+Each fetch has a fixed cost on the server, equal to that of processing two tasks, so few large fetches are
+best.
 """
 
 PROBE_S = 0.002
@@ -56,15 +57,15 @@ CHECK_S = 1.0
 """The interval at which an idle worker checks whether a key in its queues has been paused or limited."""
 
 SHORT_LIFE = 1000
-"""The ``recycle.max_tasks`` up to which a worker picks queues at random, by weight, instead of in turn."""
+"""If ``recycle.max_tasks`` is at most this value, queues are picked at random by weight, not in turn."""
 
 ORDER_S = 2.5
 """How long a worker trusts the supervisor's list of sleeping queues, which is sent every second."""
 
 _KEEP_ALIVE = 5
-"""The interval at which an idle worker fetches from a sleeping queue, to keep its connection open.
+"""The number of seconds between an idle worker's keep-alive fetches from a sleeping queue.
 
-It is counted in the supervisor's lists of sleeping queues, which arrive once a second.
+The worker measures them by counting the supervisor's lists of sleeping queues, which arrive once a second.
 """
 
 _WHOLE = 2340
@@ -76,15 +77,15 @@ sum of any of those numbers.
 
 
 class Picker:
-    """Divides a worker's free slots among its queues, which are numbered from 0.
+    """Divides a worker's free slots among its queues, which are identified by their index.
 
     Args:
         weights: one per queue, at least 1.
         strict: heavier queues are emptied first (``strict_priority``).
         limited: the queues that are fetched from only after an offer.
-        levels: describes queues such as ``q.high``, ``q`` and ``q.low``, which share one weight. It maps each
-            to the number of ``q.high``, and to its own part of the weight.
-        is_short_lived: the worker is recycled after a few tasks.
+        levels: groups the priority queues ``q.high``, ``q`` and ``q.low``, which share one weight. It maps
+            each to a pair: the index of the group's first queue, and its own part of the weight.
+        is_short_lived: the worker is recycled after a few tasks, so queues are picked at random.
     """
 
     def __init__(
@@ -105,7 +106,7 @@ class Picker:
         self._empty = [queue in self._offered for queue in range(len(weights))]
         self._asked_at = [float("-inf")] * len(weights)
         self._read_at = list(self._asked_at)
-        """For each queue, when its last blocking read ended; infinite while a watch (``XREAD``) covers it."""
+        """For each queue, when its last blocking read ended; infinite during an ``XREAD`` of the queue."""
         self._check_at = float("-inf")
         self._order = sorted(range(len(weights)), key=lambda q: -weights[q])
         self._probe_s = 0.0 if strict else PROBE_S * len(weights)
@@ -142,8 +143,8 @@ class Picker:
     ) -> list[tuple[int, int]]:
         """Divides up to ``free`` slots among the queues, and returns (queue, number of tasks) pairs.
 
-        Queues in ``without`` are skipped. ``now`` is in monotonic seconds. ``is_idle`` means that no task has
-        just ended; if all queues are empty too, sleeping queues are not checked again.
+        Queues in ``without`` are skipped, and ``now`` is in monotonic seconds. ``is_idle`` means that no task
+        has just ended. An idle worker with only empty queues polls each sleeping queue only once.
         """
         if free <= 0:
             return []
@@ -164,9 +165,9 @@ class Picker:
         return probes + shares
 
     def due_checks(self, now: float, without: Collection[int] = ()) -> list[int]:
-        """Returns the queues that an idle worker should now check for paused or limited keys.
+        """Returns the queues in which an idle worker should now check for changes to the limits of keys.
 
-        They are recorded as checked.
+        They are recorded as checked. Queues in ``without`` are skipped.
         """
         if now < self._check_at:
             return []
@@ -280,7 +281,8 @@ class Picker:
     def _weights_of(self, non_empty: Sequence[int]) -> Sequence[int]:
         """Returns the queues' effective weights.
 
-        Queues such as ``q.high``, ``q`` and ``q.low`` split one weight among those of them that have work.
+        The priority queues ``q.high``, ``q`` and ``q.low`` together have the weight of ``q``. It is split
+        among those of them that have work.
         """
         if not self._levels:
             return self._weights
@@ -325,7 +327,10 @@ class Picker:
             self._read_at[queue] = ended_at
 
     def distrust_reads(self) -> None:
-        """Makes the picker fetch from empty queues again, even if a blocking read would notice new tasks."""
+        """Forgets which queues were covered by blocking reads, so that empty queues are polled again.
+
+        Normally a queue is not polled during such a read, or just after it.
+        """
         self.note_read(self._order, float("-inf"))
 
     def distrust_sleep(self) -> None:
@@ -366,7 +371,7 @@ class Picker:
         self.offer(queue, 1)
 
     def is_single(self, queue: int) -> bool:
-        """Whether the offer for a queue with limits is valid for only one fetch."""
+        """Whether the current offer for a limited queue ends after one fetch."""
         return self._is_single[queue]
 
     def has_offer(self, without: Collection[int]) -> bool:
@@ -386,5 +391,5 @@ class Picker:
         self._empty[queue] = False
 
     def all_empty_but(self, without: Collection[int]) -> bool:
-        """Whether all queues outside ``without`` count as empty, so that the worker may block."""
+        """Whether all queues seem to be empty, apart from those in ``without``."""
         return all(empty or queue in without for queue, empty in enumerate(self._empty))

@@ -29,7 +29,10 @@ class _Sent(NamedTuple):
 
 
 def has_backlog(worker: WorkerState) -> bool:
-    """Whether the last reply brought many tasks, and the next cycles may be sent without awaiting replies."""
+    """Whether the worker should pipeline its cycles, by sending each before the last is answered.
+
+    The last reply must have brought many tasks, and nothing else may be due, such as recovery from an error.
+    """
     return (
         worker.inbox.arrived_count >= MIN_TO_OVERLAP
         and worker.mode.is_fetching
@@ -81,9 +84,9 @@ async def _wait_for_empty_buffer(worker: WorkerState) -> bool:
 
 
 async def _send(worker: WorkerState, under_way: deque[_Sent]) -> None:
-    """Sends new cycles until `MAX_UNDER_WAY` await their replies, or no further cycle may overlap.
+    """Sends the next cycle without waiting for its reply, and further cycles if `_may_follow` allows them.
 
-    It does not wait for the replies.
+    At most `MAX_UNDER_WAY` cycles are unanswered at a time.
     """
     while not under_way or (len(under_way) < MAX_UNDER_WAY and _may_follow(worker, under_way[-1].cycle)):
         cycle = compose_cycle(worker)
@@ -100,8 +103,11 @@ async def _send(worker: WorkerState, under_way: deque[_Sent]) -> None:
 def _may_follow(worker: WorkerState, cycle: Cycle) -> bool:
     """Whether another cycle may be sent before ``cycle`` has been answered.
 
-    The worker must be prefetching, and ``cycle`` must fetch only new tasks. It must store no steps, which a
-    resend could reorder. Nor may it fetch from a limited queue, because the offer would be used twice.
+    That is done only while the worker is prefetching, and not if ``cycle`` does any of these:
+
+    - It stores steps. If it had to be resent, the next cycle's steps would overtake them.
+    - It fetches from a limited queue. The next cycle would use the same offer again.
+    - It loads tasks that a blocking read has delivered.
     """
     return (
         worker.prefetch.count > 0

@@ -61,8 +61,8 @@ class Prefetch:
     def suspend(self, now: float, waited_s: float) -> None:
         """Stops prefetching, because buffered tasks have been waiting for ``waited_s`` without starting.
 
-        Prefetching resumes as further tasks end. If the wait exceeded `_STALL_S`, other workers have
-        overtaken those tasks, and prefetching stays off for `_BACKOFF_S`.
+        After a short wait, prefetching resumes as further tasks end. After more than `_STALL_S`, other
+        workers have probably started newer tasks first, so prefetching stays off for `_BACKOFF_S`.
         """
         self._rate = 0.0
         if waited_s > _STALL_S:

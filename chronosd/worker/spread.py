@@ -31,13 +31,14 @@ The slot of a task that has used less is never left to other workers.
 """
 
 MAX_LEAVE_S = 1.25
-"""The longest time for which a busy worker waits for another worker to take a ``max_in_flight`` slot.
+"""The longest time for which a CPU-bound worker leaves a freed ``max_in_flight`` slot to other workers.
 
-It is long enough for a daemon on standby, which polls for free slots once a second.
+Afterwards it fetches a task for the slot itself. This is long enough for a daemon on standby, which polls
+once a second.
 """
 
 _LEAVE_FACTOR = 10
-"""A freed slot is left to other workers for this multiple of its task's CPU time.
+"""How long a freed ``max_in_flight`` slot is left to other workers, as a multiple of its task's CPU time.
 
 Short tasks therefore have short delays.
 """
@@ -46,10 +47,10 @@ PAUSE_S = 1.0
 """The minimum time between a busy worker's tries to pass a ``max_in_flight`` slot to another worker."""
 
 _PAUSE_FACTOR = 15
-"""The pause after trying to pass a ``max_in_flight`` slot on, as a multiple of that try's duration.
+"""How long a busy worker waits before it leaves a ``max_in_flight`` slot to others again.
 
-If no worker takes the slot, it is thus unused for at most a sixteenth of the time. If a sibling has fewer
-tasks, only `PAUSE_S` applies.
+It is a multiple of the last such period, so a slot that no worker takes is idle for at most a sixteenth of
+the time. The wait is only `PAUSE_S` if a sibling has fewer tasks, and so may well take the slot.
 """
 
 Ended = Mapping[int, Sequence[Run | None]]
@@ -57,13 +58,13 @@ Ended = Mapping[int, Sequence[Run | None]]
 
 
 class Spreader:
-    """Moves CPU-bound tasks that run under a ``max_in_flight`` or an ordered key to less busy workers.
+    """Lets less busy workers take over CPU-bound work under a ``max_in_flight`` or an ordered key.
 
-    When such a task ends, a worker normally fetches the next one at once. If its core is busy, it waits
-    briefly instead, so that another worker can take the slot. Queues are numbered from 0.
+    When such a task ends, its worker normally fetches the next task at once. A worker with a busy core waits
+    briefly instead, so that another worker can take the freed slot.
 
     Args:
-        limits: the limits of each queue as a whole; None for a queue without any.
+        limits: the queue-wide limits, by queue index; None for a queue without any.
         wake: called when the worker may fill the slot itself again.
     """
 
@@ -77,7 +78,7 @@ class Spreader:
         self._slots = 0
         self._timer: asyncio.TimerHandle | None = None
         self._began_at = self._stopped_at = 0.0
-        """The monotonic start and end of the last period in which slots were left to other workers."""
+        """When this worker last began and stopped leaving ``max_in_flight`` slots to others (monotonic)."""
         self.queue: int | None = None
         """The queue whose freed ``max_in_flight`` slot is being left for another worker, if any."""
 
@@ -91,10 +92,10 @@ class Spreader:
         return all(run is not None and run.cpu_s >= MIN_CPU_S and self.holds_slot(run) for run in runs)
 
     def review(self, ended: Ended, paused: Collection[int], *, is_core_busy: bool) -> int:
-        """Decides whether this worker or another should refill ended tasks' ``max_in_flight`` slots.
+        """Decides whether this worker leaves the ``max_in_flight`` slots of ended tasks to other workers.
 
-        While the slots are left to others, ``self.queue`` names their queue. Returns how many tasks the cycle
-        may still fetch from that queue.
+        If so, it sets ``self.queue`` to their queue. Returns how many tasks the cycle may still fetch from
+        that queue. The result is irrelevant while ``self.queue`` is None.
 
         Args:
             is_core_busy: the worker's running tasks fill its core.
@@ -112,25 +113,26 @@ class Spreader:
         return 0
 
     def note_offer(self, queue: int, count: int) -> None:
-        """Resumes fetching from a limited queue, if an offer exceeds the slots that this worker gave up.
+        """Stops leaving a queue's ``max_in_flight`` slots to other workers, if the supervisor offers more.
 
-        The queue then has tasks that can start besides those meant for other workers.
+        If ``count`` exceeds the slots that were left, further tasks can start, so this worker should fetch
+        too.
         """
         if queue == self.queue and count > self._slots:
             self.stop()
 
     def note_arrival(self, queue: int) -> None:
-        """Resumes fetching from a limited queue that the worker was leaving to others, as a task has arrived.
+        """Stops leaving a queue's ``max_in_flight`` slots to other workers, because the queue has a new task.
 
-        That task may have another kind or key, and must not wait.
+        The new task may not need those slots, for example if it has a different key, and must not be delayed.
         """
         if queue == self.queue:
             self.stop()
 
     def stop(self) -> None:
-        """Ends the wait for another worker to take a freed ``max_in_flight`` slot, and resumes fetching.
+        """Stops leaving freed ``max_in_flight`` slots to other workers, and fetches from their queue again.
 
-        Redis may still leave the task to a sibling that has fewer tasks.
+        As in any fetch, a sibling with fewer tasks may still be preferred.
         """
         assert self.queue is not None
         assert self._timer is not None

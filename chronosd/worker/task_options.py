@@ -18,10 +18,8 @@ _log = get_logger("chronosd.worker")
 def declared_options(config: Config, report: Declared | None = None) -> Declared:
     """Returns the declared options of the kinds that schedules and ``on_dead_letter`` enqueue, by kind.
 
-    The handlers must be loaded.
-
-    Args:
-        report: `Registry.report`, to which the options are added.
+    The handlers must be loaded. ``report`` holds other declared data by kind (`Registry.report`); it is
+    merged into the result, and is not modified.
     """
     found = dict(report or {})
     enqueued = {kind for _, kind, _ in config.enqueued} | {

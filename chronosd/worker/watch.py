@@ -31,15 +31,15 @@ WATCH_S = 1.0
 EMPTY_FETCH_S = 0.010
 """The pause before the next ``XREAD``, after a wake-up that brought no task.
 
-It keeps a queue that is at its limit from keeping a worker busy.
+Otherwise every enqueue would wake the worker, even while the queue's limits let no task start.
 """
 
 _MAX_PAUSE_S = 0.5
 
 MANY = 32
-"""The maximum number of queues that a worker watches on a cluster, where each needs a connection.
+"""The maximum number of limited queues on which a worker waits with ``XREAD``, on a cluster.
 
-Further queues are left to the supervisor's offers.
+Each needs a connection. For further limited queues, the worker relies on the supervisor's offers.
 """
 
 
@@ -78,7 +78,7 @@ class Watcher:
         """The queues that have woken the worker, and have delivered no task since."""
 
     def report(self, queue: int, delivery: Delivery) -> None:
-        """Records a fetch from a queue, so that the next ``XREAD`` waits only for newer entries."""
+        """Records the newest entry that a fetch has seen, so that the next ``XREAD`` waits beyond it."""
         self._newest[queue] = delivery.newest
         if delivery.tasks:
             self._woke_in_vain.discard(queue)

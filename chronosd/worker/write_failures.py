@@ -21,11 +21,11 @@ from chronosd.worker.failures import with_failure
 class WriteFailures:
     """Tracks failing writes that keep runs waiting: start marks, and confirmations of steps.
 
-    A failure is remembered even if its run times out, because the supervisor reacts only to lasting failures.
-    A successful write clears it. Any thread may call the methods.
+    A failure is remembered until such a write succeeds. If it ended with its run, short timeouts would hide a
+    lasting failure from the supervisor. Any thread may call the methods.
 
     Args:
-        has_one_server: all queues are on the same server, so a start that fails in one fails in all.
+        has_one_server: all queues are on one server, so a start mark that fails in one queue fails in all.
     """
 
     def __init__(self, *, has_one_server: bool) -> None:
@@ -41,9 +41,9 @@ class WriteFailures:
         self._note(run, f"tasks cannot start: {error}", stops_all_starts=self._has_one_server)
 
     def step_failed(self, run: Run, error: BrokerError) -> None:
-        """Records that a run waits because its step was not confirmed.
+        """Records that a run is waiting, because replicas or the disk have failed to confirm its step.
 
-        Other tasks can still use the free slots.
+        This is reported to the supervisor only if such runs hold all of the worker's slots.
         """
         self._note(run, f"waiting steps hold all task slots: {error}", stops_all_starts=False)
 
@@ -60,10 +60,10 @@ class WriteFailures:
             self._series = FETCH_WORKS
 
     def report(self, running: Set[Run], *, has_room: bool) -> FetchReport:
-        """Returns a report for the supervisor, which shows a failure if no task can start.
+        """Returns a report for the supervisor, which has an error if failing writes block all starts.
 
-        Runs keep their slots while their start marks or steps cannot be written. ``has_room`` says whether
-        the worker could start another task.
+        That is so if start marks fail in all queues. It is also so if all running tasks wait for failing
+        writes, and the worker has no room for another task (``has_room``).
         """
         with self._lock:
             self._waiting = {run for run in self._waiting if run in running}
