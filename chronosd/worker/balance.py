@@ -132,10 +132,7 @@ class Balancer:
         return -sum(siblings) > len(siblings)
 
     def _watch(self, loads: Loads) -> None:
-        """Checks that the less loaded workers fetch the tasks that this worker leaves for them.
-
-        A worker that fetches nothing for a while is marked as unavailable, so no more tasks are left for it.
-        """
+        """Marks less loaded workers as unavailable if they fail to fetch the tasks that are left for them."""
         wait, now = self._wait, time.monotonic()
         if wait is not None and now - wait.began_at < WAIT_S:
             return

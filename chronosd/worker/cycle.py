@@ -158,10 +158,9 @@ def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
 
 
 def _had_own_core(worker: WorkerState, batch: Batch) -> bool:
-    """Whether the tasks that ``batch`` acknowledges have had this worker's core to themselves.
+    """Whether the tasks that ``batch`` acknowledges were all CPU-bound, and had this worker's core alone.
 
-    That is assumed if all were CPU-bound, and no other task computes now. It is False for tasks that have
-    neither a ``max_in_flight`` nor an ordered key.
+    It is False for tasks that have neither a ``max_in_flight`` nor an ordered key.
     """
     return worker.spreader.have_computed(_runs_of(worker, batch)) and not worker.computing_tasks
 
@@ -301,8 +300,7 @@ def _divide_within_resources(
 ) -> dict[int, int]:
     """Divides ``total`` new tasks among the queues, and caps each part by the free CPU time and memory.
 
-    Each queue's cap depends on the cost of its tasks; a queue that seems empty has none. ``skipped`` queues
-    get no tasks. For ``delivered`` and ``is_idle``, see `_new_tasks_by_queue`.
+    A queue that seems empty has no cap. `_new_tasks_by_queue` supplies the other arguments.
     """
     now = time.monotonic()
     bounds = {

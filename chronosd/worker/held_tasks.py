@@ -54,9 +54,8 @@ async def review_buffer(worker: WorkerState) -> None:
 
 
 async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool:
-    """Whether the worker should keep a queue's buffered tasks, although they cannot start yet.
+    """Whether to keep a queue's buffered tasks, rather than requeue them behind older waiting tasks.
 
-    A requeued task joins the end of its queue, so it is better kept while older tasks still wait there.
     ``age_s`` is the time since the first buffered task was fetched.
     """
     if worker.controls.is_timed(queue) or (queue in worker.controls.indexed and age_s > _INDEXED_S):

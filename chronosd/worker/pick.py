@@ -327,9 +327,8 @@ class Picker:
             self._read_at[queue] = ended_at
 
     def distrust_reads(self) -> None:
-        """Forgets which queues were covered by blocking reads, so that empty queues are polled again.
-
-        Normally a queue is not polled during such a read, or just after it.
+        """Lets empty queues be polled again, which is normally skipped during and just after a
+        blocking read.
         """
         self.note_read(self._order, float("-inf"))
 

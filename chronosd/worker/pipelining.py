@@ -29,9 +29,8 @@ class _Sent(NamedTuple):
 
 
 def has_backlog(worker: WorkerState) -> bool:
-    """Whether the worker should pipeline its cycles, by sending each before the last is answered.
-
-    The last reply must have brought many tasks, and nothing else may be due, such as recovery from an error.
+    """Whether the worker should pipeline its cycles: many tasks have just arrived, and nothing
+    else is due.
     """
     return (
         worker.inbox.arrived_count >= MIN_TO_OVERLAP

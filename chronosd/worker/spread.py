@@ -38,7 +38,7 @@ once a second.
 """
 
 _LEAVE_FACTOR = 10
-"""How long a freed ``max_in_flight`` slot is left to other workers, as a multiple of its task's CPU time.
+"""How long a freed ``max_in_flight`` slot is left to others, as a multiple of its task's CPU time.
 
 Short tasks therefore have short delays.
 """

@@ -134,9 +134,8 @@ class _Kind:
         """The period after its start within which a task is assumed to use its expected CPU time.
 
         A longer period lets more tasks run at once, at the same rate of starts. Within bounds, it is a third
-        of the tasks' recent duration, which thins out tasks that only slow each other down. For example, 8
-        such tasks take 8 times as long, so each counts as 3/8 of a core. A limit of 1.5 cores then admits
-        only 4, and later 2.
+        of the tasks' recent duration. If 8 tasks only slow each other down, each thus counts as 3/8 of a
+        core, so next only 4 are admitted, and then 2.
         """
         if self.cost_s < _BATCHED_S:
             return _SPREAD_S
@@ -168,10 +167,7 @@ class _Task:
     demand: float = 0.0
     seen: Usage = Usage(0.0)  # noqa: RUF009 - a tuple
     children: float = 0.0
-    """How many runnable threads of child processes were attributed to this task at the last sample.
-
-    It may be a fraction, because several tasks can share a process.
-    """
+    """How many runnable threads of child processes count for this task; a fraction if they are shared."""
     cpu_s: float = 0.0
     """The task's CPU time so far, including its share of the work of other threads and child processes."""
     is_learnt: bool = False
@@ -227,11 +223,10 @@ class _Task:
 
 
 def _is_gil_crowded(tasks: Sequence[_Task], sample: Sample) -> bool:
-    """Whether these tasks run in short bursts because they compete for the GIL.
+    """Whether these tasks run in short bursts because they compete for the GIL, not because they sleep.
 
-    Tasks that sleep in a polling loop also run in bursts, but do almost no work. Competing tasks together
-    fill a core. On a busy host they may get less, so it suffices that the worker's threads delay each other,
-    and that the bursts contain real work.
+    Competing tasks together fill a core. On a busy host they may get less, so it suffices that threads delay
+    each other, and that the bursts contain real work.
     """
     work_s = sum(task.recent_cpu_s - task.recent_slices * _WAKE_CPU_S for task in tasks)
     return sum(task.share for task in tasks) >= _SATURATED or (sample.is_saturated and work_s > 0)

@@ -51,8 +51,7 @@ The decay is slow, because the kill may have come from rare large tasks that hap
 _MAX_CORRECTION = 3
 """The most memory that is reassigned from other kinds to an ended task, as a multiple of its estimate.
 
-If a task's end frees more memory than expected, the task was probably larger than estimated. But other tasks
-may have freed memory at the same moment.
+The cap is needed because other tasks may have freed memory just when a small task ended.
 """
 _UNCHANGED = 1.25
 _MIN_STEADY_S = 2.0
@@ -143,9 +142,8 @@ class MemoryNeed:
 
     @property
     def size(self) -> float:
-        """The bytes that a task of the kind is estimated to need.
-
-        This is the measured size, or the size assumed for a new kind or after a kill, whichever is larger.
+        """The estimated bytes per task of the kind: the measured size, or an initial guess if
+        that is larger.
         """
         return max(self.guess, self.share, self.peak, _LEAST)
 
@@ -244,9 +242,9 @@ class MemoryNeed:
         self.most_held, self.has_ended = self.held, True
 
     def distrust_share(self) -> None:
-        """Keeps the kind's average memory per task only as a guess, and no longer as a measurement.
+        """Keeps the kind's average memory per task only as a guess.
 
-        Only the worker's total is measured, so another kind's memory may have been counted for this kind.
+        Only the worker's total is measured, so that memory may belong to another kind.
         """
         self.guess, self.share = max(self.guess, self.share), 0.0
 

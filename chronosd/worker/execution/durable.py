@@ -26,9 +26,9 @@ def enforce_cancellation(run: Run, task: Task[Any]) -> None:
 
 
 def check_finished(task: Task[Any]) -> None:
-    """Checks that a sync handler has finished all its steps and waits before returning.
+    """Raises if a sync handler has returned without finishing a step or wait: see `Steps.check_finished`.
 
-    Raises as `Steps.check_finished` does. Also warns of signals that were sent to the task, but never read.
+    Also warns of signals that the task has never read.
     """
     if isinstance(task.stored, Steps):
         task.stored.check_finished()

@@ -57,9 +57,8 @@ def outcome_of_error(run: Run, task: Task[Any], error: BaseException) -> Outcome
 
 
 def outcome_before_steps(run: Run) -> Outcome:
-    """Returns the outcome for a task that is cancelled before this attempt has reached a step.
-
-    It is `CLEANS_UP` if an earlier attempt has noted that the task has a clean-up, and otherwise `CANCELLED`.
+    """Returns `CANCELLED` for a cancelled run that has reached no step, or `CLEANS_UP` if it has
+    a clean-up.
     """
     return CLEANS_UP if has_clean_up(run.stored or {}) else CANCELLED
 

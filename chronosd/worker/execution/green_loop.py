@@ -26,10 +26,7 @@ import gevent.socket
 from chronosd.ipc.link import MAX_PAUSE_S
 
 _LATE_S = 0.2
-"""How late the event loop must resume to count as blocked by other greenlets.
-
-After such a *pause*, the loop briefly runs without yielding, to catch up.
-"""
+"""How late the event loop must resume to count as blocked, so that it gets time to catch up."""
 _OWN_SHARE = 0.05
 _MAX_OWN_S = 0.5
 

@@ -22,9 +22,7 @@ _LOOP_BEAT = int(Cell.LOOP_BEAT)  # when the event loop last responded; 0 before
 
 
 class Leases:
-    """Tracks whether other workers may have taken over this worker's unstarted runs.
-
-    That can happen while the event loop is blocked, or while Redis does not answer.
+    """Tracks whether other workers may have taken over unstarted runs, as during a blocked event loop.
 
     Args:
         max_pause_s: an event loop that has not responded for longer counts as blocked.

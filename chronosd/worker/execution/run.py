@@ -117,10 +117,7 @@ class Run:
     The field ``cancelled`` is cleared meanwhile, since a timeout or a drain may still stop the clean-up.
     """
     opened: ref[Steps] | None = None
-    """A weak reference to a sync handler's `Steps`, through which the event loop reports a timeout.
-
-    It is None before the handler's first step, and after that report.
-    """
+    """A weak reference to a sync handler's `Steps`, from its first step until its timeout is handled."""
     is_reported: bool = False
     """Whether the task's failure has already been reported to the application's ``logging`` and Sentry."""
     dropped: bool = False

@@ -23,10 +23,7 @@ from chronosd.linux import IS_UNIX
 _LOOP_S = 1.0
 """How long a failed handler's thread waits for the event loop to handle any pending SIGTERM."""
 _SENDER_S = 0.5
-"""How long a worker waits for SIGTERM after a handler's subprocess has died of that signal.
-
-A platform that stops all processes may signal the subprocess first.
-"""
+"""How long to wait for the worker's SIGTERM, in case a platform has signalled a subprocess first."""
 _POLL_S = 0.005
 _DIED_OF_SIGTERM = (-signal.SIGTERM, 128 + signal.SIGTERM)
 """The return codes that show a death by SIGTERM: directly, and as a shell reports it."""

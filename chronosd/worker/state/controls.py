@@ -57,10 +57,7 @@ class QueueControls:
         return (limit is not None and limit.interval_us > 0) or queue in self.key_limited
 
     def defer_yield(self, queue: int, now: float) -> None:
-        """Lets the worker keep its ``max_in_flight`` slots in a queue for another `YIELD_S`.
-
-        After that time, `refill` gives one up, so that other workers get tasks too.
-        """
+        """Keeps `refill` from giving a ``max_in_flight`` slot to other workers, for another `YIELD_S`."""
         self._yield_at[queue] = now + YIELD_S
 
     def refill(self, queue: int, max_in_flight: int, *, ended: int, left: int, now: float) -> int:
