@@ -70,7 +70,7 @@ def _failure(error: BaseException) -> BaseException | None:
 
 
 def _is_asleep() -> bool:
-    """Whether the running attempt has ended at a wait.
+    """Whether the running attempt has ended early: at a wait, a postponement or an unusable step result.
 
     chronosd may then cancel the handler to unwind it, and a span must not record that as a failure.
     """
