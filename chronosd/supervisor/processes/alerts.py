@@ -65,12 +65,12 @@ class Alerts:
         self._began_at = time.monotonic()
         self._is_overdue = False
         self._failure = ""
-        """Why the last pass's process died; emptied when the next pass, which reports that, has ended."""
+        """Why the last process that checked for alerts died; empty once the next pass has reported it."""
         self._may_use_new_libraries = True
         selector.on_fork(self._close)
 
     def trouble(self) -> tuple[str, str]:
-        """Returns the ``error`` and the ``failure`` of the last pass's report.
+        """Returns why alerts are not delivered, and ``reported`` or ``unreported`` if the last check failed.
 
         Both are empty while alerts are off.
         """

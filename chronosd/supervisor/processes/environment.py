@@ -29,17 +29,17 @@ _first_python = Path(os.path.realpath(os.path.dirname(sys.executable)))
 
 
 def at_start(python: str) -> dict[str, str]:
-    """Returns the daemon's original environment variables, adapted for the interpreter ``python``.
+    """Returns the daemon's original environment variables, adapted for the interpreter at ``python``.
 
-    Search paths such as ``PATH`` are redirected to the deployment that contains that interpreter.
+    After a deployment, for example, ``/app/v1/bin`` in ``PATH`` becomes ``/app/v2/bin``.
     """
     return _moved(_original, python)
 
 
 def changes(python: str) -> dict[str, str | None]:
-    """Returns this process's environment variables that differ from those that `at_start` returns.
+    """Returns the environment variables that this process has changed since the daemon's start.
 
-    A removed variable maps to None.
+    A removed variable maps to None. Search paths are adapted for the new interpreter at ``python``.
     """
     before, now = at_start(python), _moved(os.environ, python)
     return {name: now.get(name) for name in before.keys() | now.keys() if before.get(name) != now.get(name)}

@@ -27,7 +27,7 @@ from chronosd.supervisor.processes.process import Exit
 from chronosd.supervisor.processes.stacks import Stacks
 
 EXIT_BROKEN, EXIT_OTHER_VERSION = UNUSABLE = (79, 80)
-"""The exit codes of a child that cannot use its new interpreter."""
+"""The exit codes of a child that failed to switch to a new Python interpreter for updated libraries."""
 
 _REPAIR = "repair the installation, then reload or restart the daemon"
 
@@ -63,9 +63,10 @@ _run_fds: list[int] = []
 
 
 def prepare(lock_fd: int) -> None:
-    """Remembers what a child needs in order to execute a new interpreter. Call it once, before any fork.
+    """Prepares for children that execute a new Python interpreter. Call it once, before any fork.
 
-    The child compares a checksum of chronosd's source, and keeps the run directory's lock ``lock_fd`` open.
+    Such a child verifies that it has the supervisor's version of chronosd, and keeps the run directory's lock
+    ``lock_fd`` open.
     """
     global _checksum
     _checksum = snapshot.checksum()
@@ -109,7 +110,7 @@ def call(python: str | None, run: Callable[[], int], fds: Sequence[int], stack_f
 
 
 def why_unusable(exit_: Exit | None, stacks: Stacks) -> str:
-    """Returns why a child could not use its new interpreter; empty if it ended for another reason."""
+    """Returns why a child could not switch to a new interpreter for updated libraries; otherwise empty."""
     return stacks.read() if exit_ is not None and exit_.code in UNUSABLE else ""
 
 

@@ -19,13 +19,13 @@ from chronosd.config import releases
 
 _real_prefix = os.path.realpath(sys.prefix)
 _links: dict[str, Path] = {}
-"""The symlinks that lead to the release, keyed by their target at the daemon's start."""
+"""The release links, keyed by the directory that each pointed to when the daemon started."""
 _named_python = ""
 _fallback_python = ""
-"""The daemon's original interpreter, which is used for a release that has no virtual environment.
+"""The daemon's original interpreter, as a fallback for a deployment without a virtual environment.
 
-It is set only if the daemon was started by that interpreter's real path, inside the first release. It is
-cleared once a later release has had a virtual environment.
+Set only if the interpreter's path led into the first deployment without using the release link. Cleared once
+a later deployment has its own interpreter.
 """
 _archive = ""
 _archive_content: int | None = None
@@ -69,9 +69,9 @@ def _python_as_given() -> str:
 
 
 def _resolved(python: str) -> str:
-    """Resolves the symlinks in an interpreter's directory, but not the executable itself.
+    """Resolves the symlinks in an interpreter's path, except for the last component.
 
-    The executable is a symlink whose target is outside the virtual environment.
+    Resolving ``python`` itself would lead out of the virtual environment.
     """
     return os.path.join(os.path.realpath(os.path.dirname(python)), os.path.basename(python))
 

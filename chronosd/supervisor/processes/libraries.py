@@ -44,7 +44,7 @@ class Libraries:
 
     @property
     def new_interpreter(self) -> str | None:
-        """The interpreter that a child must execute to get these libraries; None if a fork inherits them."""
+        """The Python executable that a child must run to get updated libraries; None if a fork is enough."""
         return self.python if self.python and self != _at_start else None
 
     def are_overwritten(self) -> bool:

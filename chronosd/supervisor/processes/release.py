@@ -46,7 +46,7 @@ def follow_directory() -> None:
 
 
 def is_same_file(config: Config, path: str) -> bool:
-    """Whether *path* is the file of the running configuration, or the file that a reload would read."""
+    """Whether *path* is this daemon's configuration file, in the running deployment or the newest."""
     own = (config.path, Path(os.environ["PWD"], config.source))
     return os.path.realpath(path) in map(os.path.realpath, own)
 
@@ -141,7 +141,7 @@ def _has(folder: str, package: str) -> bool:
 
 
 def _base_in(directory: str, config: Config) -> Path:
-    """Returns the configuration file's directory, for a process whose working directory is ``directory``."""
+    """Returns the configuration file's directory. A relative path to the file starts at ``directory``."""
     return Path(os.path.abspath(os.path.join(directory, config.source))).parent
 
 
@@ -197,11 +197,11 @@ class ReleaseWatcher:
         self.restore(config)
 
     def restore(self, config: Config) -> None:
-        """Makes the next `tick` link the state directory and control socket into the deployment again."""
+        """Makes the next `tick` create the symlinks to the daemon's files again, after one was deleted."""
         self._seen = ""
         self._linked: list[Path] = []
         self._targets: dict[str, Path] = {}
-        """The target of each symlink, keyed by the symlink's path within a release."""
+        """The symlinks to create in each deployment's directory: their targets, keyed by relative path."""
         if _uses_dot_dir(config):
             self._targets[paths.DOT_DIR] = paths.dot_dir(config.base)
         if config.control_socket and (socket := Path(config.control_socket)).is_relative_to(config.base):
@@ -209,11 +209,11 @@ class ReleaseWatcher:
         self.due_at = 0.0 if self._targets and releases.release_link(self._base) else float("inf")
 
     def has_lost_files(self) -> bool:
-        """Whether the current deployment has lost its symlink to the state directory or control socket."""
+        """Whether a symlink to the daemon's files, created by `tick`, is gone from the current deployment."""
         return not all(map(os.path.lexists, self._linked)) and os.path.realpath(self._base) == self._seen
 
     def tick(self, now: float) -> None:
-        """Links the state directory and control socket into the current deployment, if it is new."""
+        """If the release link points to a new directory, symlinks ``.chronosd`` and the socket into it."""
         self.due_at = align_to_tick(now + _POLL_S, now)
         release = os.path.realpath(self._base)
         if release == self._seen or not os.path.isdir(release):
@@ -238,9 +238,9 @@ def _link(link: Path, target: Path) -> None:
 
 
 def _move_out_of_release(shared: Path) -> None:
-    """Swaps the symlink ``shared`` and its target directory, so that the old path links to ``shared``.
+    """Moves the target directory of the symlink ``shared`` to that path, and leaves a symlink behind.
 
-    Otherwise the directory would be deleted with its release.
+    The daemon's state then survives when old deployments are deleted.
     """
     real = shared.resolve()
     shared.unlink()

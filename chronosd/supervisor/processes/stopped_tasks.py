@@ -21,10 +21,10 @@ from chronosd.supervisor.processes.worker import SupervisedWorker
 
 
 def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: float) -> dict[StoppedTask, str]:
-    """Forks a reporter, which tells Celery of the tasks that were cut short with an exited worker.
+    """Forks a reporter, which tells Celery of the tasks that were stopped when ``worker`` exited.
 
-    Returns each task with the reporter's consumer name in Redis. A task that may run again gets an empty
-    name, and its next attempt tells Celery instead. So do all tasks if the fork fails.
+    Returns the reporter's consumer name for each of these tasks. The name is empty if the task may run again,
+    or if no reporter could be forked. The task's next attempt then tells Celery instead.
 
     Args:
         stack: the stack of the task for which the worker was killed.
@@ -40,8 +40,9 @@ def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: floa
 
 
 def _killed(worker: SupervisedWorker, stack: str, now_ns: float, is_stopping: bool) -> Iterator[StoppedTask]:
-    """Yields the tasks that a worker's death has cut short, each with the reason that its board suggests.
+    """Yields the stopped tasks from the board of a dead worker that did not report any itself.
 
+    After a plain crash, a task counts only if it was overdue or cancelled, or its pool uses the main thread.
     ``stack`` is attached to the tasks that caused a kill. ``is_stopping`` says whether the daemon is
     stopping.
     """

@@ -57,7 +57,7 @@ def release(pid: int) -> None:
 def close_in_child() -> None:
     """In a forked child: closes the inherited tether pipes, and restores the original limit of open files.
 
-    The pipes' flags are shared with the supervisor, and must not change.
+    Unlike `release`, it does not clear ``O_ASYNC``, which would disarm the supervisor's tethers too.
     """
     while _pipes:
         for end in _pipes.popitem()[1]:
