@@ -21,9 +21,9 @@ log = get_logger("chronosd.supervisor")
 
 _CHECK_EVERY_S = 1.0
 _WARN_AFTER_S = 5.0
-"""How long an old worker's tasks may delay the start of new workers before this is logged.
+"""How long an old worker's tasks may delay new workers before the log and the status show it.
 
-A shorter delay appears in the daemon's status only during a reload.
+The status shows the delay of a reload at once.
 """
 _WARN_EVERY_S = 60.0
 _MAX_LISTED = 10
@@ -61,9 +61,9 @@ class AwaitedTasks:
             log.warning("new workers wait for running tasks", tasks=self._task_lookup.describe(entries))
 
     def tasks(self, now: float) -> list[AwaitedTask]:
-        """Returns the oldest of the running tasks that must end before new workers can start.
+        """Returns the running tasks that keep new workers from starting: at most `_MAX_LISTED`, oldest first.
 
-        Outside a reload, only delays of at least `_WARN_AFTER_S` count.
+        Outside a reload, a task is omitted until it has delayed a new worker for `_WARN_AFTER_S`.
         """
         found = (self._describe(worker, row, now) for worker, row in self._oldest())
         return [task for task in found if task.is_reload or task.awaited_s >= _WARN_AFTER_S]

@@ -67,11 +67,12 @@ class InProcessSupervisor(Core):
 
         Args:
             server: the embedded server, which the supervisor keeps running; the caller stops it.
-            import_s: how long the application took to import; schedules miss no occurrence in that time.
-            runtime: where the boards are kept, so that the next start can settle a crash; None keeps them in
-                memory.
-            defers: whether the defaults in ``config`` must never override the settings of a daemon that
-                serves the same queues; see `Maintenance`.
+            import_s: how long the application took to import. Schedules still fire for that time.
+            runtime: the directory for the boards, from which the next start recovers tasks after a crash;
+                None keeps the boards in memory.
+            is_burst: whether to stop once no work is left.
+            defers: whether a daemon that serves the same queues takes precedence for settings that ``config``
+                leaves unset.
         """
         password = password_of(config)
         run_directory, selector = RunDirectory.create(runtime), Selector()

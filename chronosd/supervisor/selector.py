@@ -85,11 +85,10 @@ _IDLE_TICK_S = 0.5
 
 
 def align_to_tick(at: float, now: float) -> float:
-    """Rounds a timer's deadline down to a shared grid, so that one wake-up serves many timers.
+    """Rounds a timer's deadline down, so that many timers share one wake-up and an idle daemon is cheap.
 
-    Wake-ups are what an idle daemon costs. The grid is 500 ms if ``at - now`` is a multiple of that, as for
-    an idle daemon's timers, and otherwise 100 ms. A deadline whose grid point has passed is returned
-    unchanged.
+    It rounds to 100 ms, or to 500 ms if ``at - now`` is a multiple of 500 ms, as in an idle daemon. A
+    deadline that would move into the past is left unchanged.
     """
     per_second = 1 / _IDLE_TICK_S if round(at - now, 6) % _IDLE_TICK_S == 0 else TICKS_PER_SECOND
     tick = math.floor(at * per_second + 1e-6) / per_second  # 0.1 has no exact float
