@@ -36,7 +36,10 @@ class Costs:
         return (cell & _MAX_MILLIONTHS) / 1e6 if cell >> 32 == wanted else default
 
     def set(self, name: str, number: float) -> None:
-        """Stores an estimate for other workers, in any unit, such as seconds. It is clamped to 0 to 4,294."""
+        """Stores an estimate, such as a kind's CPU seconds, under a name that other workers can look up.
+
+        The number is clamped between 0 and 4,294.
+        """
         key = checksum(name)
         self._cells[key % _CELLS] = key << 32 | min(max(int(number * 1e6), 0), _MAX_MILLIONTHS)
 

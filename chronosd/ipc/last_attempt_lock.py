@@ -18,16 +18,17 @@ from chronosd.ipc.row_locks import try_lock, unlock
 
 _BYTES = 8
 _PAUSE_NS = 20_000_000
-"""If a worker takes the last-attempt lock again within this time, the lock keeps its earlier start time.
+"""A worker that takes the last-attempt lock again within this time counts as never having released it.
 
-Many brief attempts then get the worker replaced, just as one long attempt does.
+A worker is replaced if it holds the lock for long, and many brief attempts occupy it just as much.
 """
 
 
 class LastAttemptLock:
-    """A handle on the lock that lets only one worker of a pool run a last attempt after timeouts.
+    """One worker's handle on its pool's last-attempt lock.
 
-    The handle stays open until the process ends. Raises OSError.
+    A task whose timeouts have got workers killed needs this lock for its last attempt, so a pool runs one
+    such attempt at a time. The handle stays open until the process ends. Raises OSError.
 
     Args:
         on_taken: notifies the supervisor, which may then replace this worker.

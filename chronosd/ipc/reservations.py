@@ -43,34 +43,37 @@ class Reservation(NamedTuple):
     The shared pages of a preloaded application are divided among the workers.
     """
     held: int = 0
-    """The bytes of memory that the worker's running tasks occupy now; a part of ``used``."""
+    """The bytes that the worker's running tasks occupy now. ``used`` also counts the worker itself."""
     pending: int = 0
     """The additional bytes that the worker's running tasks are expected to allocate."""
     measured_pending: int = 0
-    """The part of ``pending`` that is based on measurements, rather than on guesses."""
+    """The bytes that running tasks have yet to allocate, by measurements alone; ``pending`` adds guesses."""
     returning: int = 0
-    """The bytes of memory that are expected to become free when running tasks end.
+    """The bytes that running tasks are expected to free when they end, including bytes not yet allocated.
 
-    It is ``held`` plus ``measured_pending``, without the kinds whose tasks are taking longer than usual.
+    Only measured sizes count, and only kinds whose tasks are not taking longer than usual.
     """
     claim: int = 0
     """The bytes that this worker asks all workers to keep free, for a kind that lacks the memory to start."""
     claim_kind: int = 0
     claim_since_ms: int = 0
-    """Since when the kind ``claim_kind`` has been waiting for memory, in monotonic milliseconds."""
+    """Since when a task of ``claim_kind`` has lacked the memory to start, in monotonic milliseconds."""
     oom_kills: int = 0
     """How many processes the OOM killer had killed since the host started, when this row was written."""
     is_exhausted: bool = False
-    """Whether nearly all memory for tasks was in use when the worker wrote this row."""
+    """Whether nearly all memory for tasks was in use when the worker published this reservation."""
     kinds: Mapping[int, int] = MappingProxyType({})
-    """For each running kind's checksum: the seconds for which it has run without any of its tasks ending."""
+    """The task kinds that are running, each as the checksum of its name, with an age in seconds.
+
+    The age counts from when the kind began to run, or one of its tasks last ended.
+    """
 
 
 class Reservations:
-    """The shared table of the workers' memory reservations, in a file in the runtime directory.
+    """The table in which workers tell each other how much memory they need, in a shared file.
 
-    Without a usable file, the worker is alone in a private table. A process may have only one instance at a
-    time, because closing the file releases all of the process's locks on it.
+    Without a usable file, the worker sees no other workers. A process may have only one instance at a time,
+    because closing the file would unlock the other instance's record too.
     """
 
     def __init__(self, runtime: Path | None = None) -> None:
@@ -84,9 +87,10 @@ class Reservations:
                 self._join(runtime / "reservations")
 
     def take_abandoned(self) -> list[Reservation]:
-        """Returns the last reservations of workers that were killed mid-task. Call it before any `publish`.
+        """Returns the last memory reservations of workers that were killed while they ran tasks.
 
-        This worker reuses the record of one of them. The next worker to start gets the others again.
+        Call it before any `publish`. This worker overwrites one of those reservations with its own. The
+        others stay in the table, so the next new worker finds them too.
         """
         abandoned, self._abandoned = self._abandoned, {}
         for row in abandoned:
@@ -104,7 +108,7 @@ class Reservations:
         _ROW.pack_into(self._map, self._own, self._pid, *numbers, *pairs, *padding)
 
     def others(self) -> list[Reservation]:
-        """Returns the reservations of the other workers that are alive."""
+        """Returns how much memory each of the other live workers uses and has reserved."""
         return [self._read(row) for row in self._used_rows() if row != self._own and self._is_alive(row)]
 
     def close(self) -> None:
@@ -127,9 +131,10 @@ class Reservations:
         self.publish(Reservation())
 
     def _lock_empty_row(self) -> int:
-        """Locks a free record of the shared table, and returns its offset. Raises OSError if none is free.
+        """Locks a free record in the table of memory reservations, and returns its offset.
 
-        The records of killed workers are skipped, and remembered for `take_abandoned`.
+        The records of killed workers are skipped, and remembered for `take_abandoned`. Raises OSError if no
+        record is free.
         """
         for row in self._used_rows():
             if try_lock(self._fd, row):

@@ -26,7 +26,7 @@ It does not suggest a fixed ``concurrency``, with which large tasks would be kil
 
 
 class Shortage:
-    """Measures in a worker how long tasks have been held back for memory, and notes a lasting shortage."""
+    """Measures how long a worker's tasks have waited for memory, and shows a long wait on its board."""
 
     def __init__(self, board: Board) -> None:
         self._cells = board.cells

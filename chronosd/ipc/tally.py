@@ -111,16 +111,14 @@ class Tally:
         return row + _COUNTS + outcome
 
     def count(self, counter: int) -> None:
-        """Counts the outcome of a task that has no row on the board. Call it once Redis has acknowledged it.
+        """Increments the outcome counter with the index ``counter``, for a task that has no board row.
 
-        `Board.free` counts the outcomes of all other tasks.
+        Call it once Redis has acknowledged the task. `Board.free` counts the outcomes of all other tasks.
         """
         self._cells[counter] += 1
 
     def instead(self, counter: int, end: int) -> int:
-        """Returns the index of the counter for outcome ``end``, in the queue and kind of index
-        ``counter``.
-        """
+        """Returns the index of the cell that counts outcome ``end`` for ``counter``'s queue and task kind."""
         _, rows_at = _offsets(self._board)
         return rows_at + (counter - rows_at) // _ROW * _ROW + _COUNTS + end
 
