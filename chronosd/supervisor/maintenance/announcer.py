@@ -42,15 +42,16 @@ from chronosd.supervisor.processes.worker import SupervisedWorker
 from chronosd.wording import printable
 
 _MAX_QUEUES = 50
-"""The maximum number of queues that the console's charts show separately. A reload does not reset it."""
+"""The maximum number of distinct queues that the console's charts show by name, over all reloads."""
 _MAX_UNSENT = 60
 _RATE_S = 60.0
 
 
 class Announcer:
-    """The maintenance work that announces this daemon in Redis, and writes its state, once per pass.
+    """The maintenance work that tells other processes, through Redis, that this daemon is running.
 
-    A daemon that is silent for three intervals counts as gone.
+    Each pass also writes the daemon's detailed state, such as its workers. A daemon that has been silent for
+    three times `interval_s` counts as gone.
     """
 
     name = "announcer"
@@ -73,15 +74,15 @@ class Announcer:
         declared: Declared,
         chosen: Collection[str] | None = None,
     ) -> None:
-        """Sets what later passes publish for clients: ``on_dead_letter`` (``letters``) and the renamed kinds.
+        """Makes later passes tell clients the ``on_dead_letter`` and the renamed kinds of ``queues``.
 
-        The old names of kinds come from ``declared``. If there is nothing to publish, one pass deletes the
-        earlier values.
+        If the daemon has neither, the next pass deletes the values that are still in Redis.
 
         Args:
-            chosen: for an in-process worker, the settings that its user has set. Such a worker leaves a
-                daemon's values alone: it writes ``on_dead_letter`` only if that was set, and renamed kinds
-                only if it has any.
+            letters: the ``on_dead_letter``.
+            declared: the kinds' declarations, which include their old names.
+            chosen: for an in-process worker, the settings that its user has set. Such a worker publishes only
+                what it has set or renamed itself, so that it does not erase a daemon's values.
         """
         kinds = renamed.renamed_kinds(declared)
         self._publication = []
@@ -92,10 +93,9 @@ class Announcer:
         self._is_repeated = letters is not None or bool(kinds)
 
     def drain(self) -> None:
-        """Stops announcing the daemon as running, because it has begun to drain.
+        """Stops the announcements during the daemon's drain, unless a console shows the daemon.
 
-        Later passes still write the daemon's detailed state. While a console needs the daemon's counts, the
-        announcements continue too.
+        The daemon's detailed state is still written.
         """
         self._is_draining = True
 
@@ -130,12 +130,12 @@ class Announcer:
 
 
 class ConsoleData:
-    """Builds the commands that write the daemon's state, and add its new counts to the console's charts.
+    """Builds the Redis commands that publish the daemon's state, and the counts for the console's charts.
 
     Instants are Unix seconds by the server's clock.
 
     Args:
-        daemon: the name of this run of the daemon.
+        daemon: a name that is unique to this start of the daemon.
         values: returns all of the daemon's counters and histograms.
         workers: a live view of the daemon's workers.
     """
@@ -168,7 +168,7 @@ class ConsoleData:
         self._written: Counts | None = Counts()
         """The daemon's counters when it last reported to the console's charts; None after `stop`."""
         self._began_at: float | None = None
-        """When the daemon began to count for the console's charts; None once the first report is built."""
+        """When the daemon began counting attempts for the console's charts; None once that is reported."""
         self._since = 0.0
         """The start of the period whose counts have not been added to the console's charts yet."""
         self._reported_until = 0.0
@@ -191,10 +191,10 @@ class ConsoleData:
         return time.monotonic() + self._ahead_s
 
     def note(self, has_started: bool, is_quiet: bool, last_order: str) -> bool:
-        """Records whether the daemon has started or is quiet, and the last operator's order it obeyed.
+        """Records whether the daemon has started, whether it is quiet, and which remote order it obeyed last.
 
-        Returns whether anything has changed. A change should be published at once, because an operator's
-        command may be waiting to see it.
+        Returns whether anything has changed. Publish a change at once, because an operator's command may be
+        waiting to see it.
         """
         if (has_started, is_quiet, last_order) == (self._has_started, self._is_quiet, self._last_order):
             return False
@@ -252,18 +252,18 @@ class ConsoleData:
         return self._write(replace(self._state(at, values), state="stopped", kinds=()))
 
     def confirm(self, replies: Sequence[Any]) -> None:
-        """Checks the replies to `commands` or `last_commands`, and marks their counts as written.
+        """Checks the replies to `commands` or `last_commands`, and raises the first BrokerError among them.
 
-        Raises the first BrokerError among the replies. The counts are then sent again with the next commands.
+        After an error, the new counts for the console's charts are kept, and resent with the next commands.
         """
         checked(replies)
         self._unsent.clear()
 
     def _report(self, at: float, counts: Counts) -> None:
-        """Prepares the commands that add the counts since the last report to the console's charts.
+        """Prepares the commands that add the daemon's new counts to the console's charts.
 
-        All these counts go to the minute of the last report. After an outage, they go to the minute before
-        ``at`` instead.
+        The charts have one bucket per minute. The new counts go into the bucket of the previous report, but
+        at most one minute before the current time, ``at``.
         """
         minute = int(min(max(self._since, at - MINUTE_S), at)) // MINUTE_S
         # The reported time increases even if the clock was set back.

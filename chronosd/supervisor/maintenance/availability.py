@@ -34,10 +34,10 @@ _BRIEF_SHARE = 0.1
 Such a brief outage lets no lease expire, and frequent brief outages must not prevent all recovery.
 """
 _FIRST_SHARE = 0.5
-"""How long the recoverer waits after the daemon first reaches a queue, as a fraction of ``recover_min_idle``.
+"""How long a daemon waits before it recovers tasks in a newly reached queue, as a fraction of the lease time.
 
-An outage may have just ended, and left the leases of live workers expired. Every daemon renews its leases
-within this time.
+An outage may have just ended, so even the leases of live workers may have expired. Every daemon renews its
+leases within this part of ``recover_min_idle``.
 """
 
 
@@ -47,7 +47,10 @@ class _Queue:
     error: BrokerError | None = None
     answered_at: float = -math.inf
     grace_until: float | None = None
-    """The monotonic time until which the recoverer skips the queue; None until its node first answers."""
+    """The monotonic end of the queue's grace period, in which expired leases are not recovered.
+
+    It is None until the queue is first reached.
+    """
 
 
 class Availability:

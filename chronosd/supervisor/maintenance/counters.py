@@ -37,7 +37,8 @@ Further pairs are counted under the kind ``other``.
 ENDED = {end.label for end in CountedOutcome} - {CountedOutcome.POSTPONED.label, CountedOutcome.LOST.label}
 """The labels of the outcomes that the console counts as ended attempts.
 
-A postponed task has not run, and a lost task is counted elsewhere.
+It omits ``postponed`` (the task will run again without using up a retry), and ``lost`` (the worker no longer
+owned the task, so the result was dropped).
 """
 FAILED = {
     end.label
@@ -170,8 +171,8 @@ class Totals:
     def resolve(self, unconfirmed: Unconfirmed, settled: Settled) -> None:
         """Counts the tasks whose outcomes reached Redis, although their worker died before it got the reply.
 
-        An outcome has reached Redis if the settlement (``settled``) no longer found the task's entry pending.
-        Each task is removed from ``unconfirmed``, unless an error in its queue leaves that question open.
+        These are the tasks in ``unconfirmed`` that the settlement (``settled``) did not have to recover. It
+        empties ``unconfirmed``, except for tasks that the settlement could not check because of an error.
         """
         for key in list(unconfirmed):
             was_pending = settled.moved.get(key)
@@ -193,9 +194,10 @@ def unconfirmed_on(board: Board) -> Unconfirmed:
 
 
 def senders_on(board: Board) -> frozenset[tuple[str, str]]:
-    """Returns the queue and entry of each task on the board that has only sent a Celery message.
+    """Returns the queue and entry of each task on the board that has ended with the outcome `Sent`.
 
-    Their outcome, `Sent`, is the only successful outcome that has no counter.
+    Such a task runs no Celery task itself, but sends one, as for a schedule. It is recognized as the only
+    kind of success that has no counter.
     """
     succeeded = (row for row in board.read() if row.state is RowState.SUCCEEDED)
     return frozenset((row.queue, row.entry) for row in succeeded if not row.counter)

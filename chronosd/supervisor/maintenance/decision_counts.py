@@ -22,9 +22,10 @@ from chronosd.supervisor.maintenance.counters import Totals
 _PAGE: Final = 500
 """The maximum number of dead letters that one pass reads from a queue."""
 _PARENT_S: Final = 10.0
-"""How long the metrics wait before they count a new dead letter, so that its parent can handle the failure.
+"""How long the metrics wait before they count a new dead letter.
 
-If the parent takes longer, the dead letter counts as a plain failure.
+In this time, a parent task may handle the failure. The dead letter then counts as handled, and otherwise as a
+plain failure.
 """
 _NONE: Final = "none"
 
@@ -39,7 +40,7 @@ class DecisionCounts:
         self._totals, self._clock = totals, clock
         self._began_at = clock()
         self._read_until: dict[str, float] = {}
-        """The score of the last dead letter that was counted, keyed by queue."""
+        """When the last counted dead letter was archived, in Unix seconds, keyed by queue."""
         self._behind: set[str] = set()
 
     def count(self, queue: QueueKeys, *, may_have_new: bool) -> Operation[None]:

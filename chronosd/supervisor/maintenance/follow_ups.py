@@ -59,7 +59,7 @@ class _Progress:
 
     @property
     def known(self) -> int:
-        """The number of follow-ups to send again, after an error or in case a failover has lost them."""
+        """The number of follow-ups that this daemon has sent to their target nodes, and will resend."""
         return len(self.delivered) + len(self.failed)
 
     def due_again(self, now: float) -> list[str]:
@@ -78,9 +78,10 @@ class _Progress:
         self.failed.pop(id_, None)
 
     def move_on(self, page: Page, deleted: int) -> None:
-        """Advances the read position past a page of records, and forgets those that no longer exist.
+        """Moves the read position in the queue's stream of follow-ups past ``page``.
 
-        ``deleted`` is the number of the page's records that are about to be deleted.
+        If the stream holds follow-ups that this daemon has missed, reading starts over instead. ``deleted``
+        is the number of follow-ups that the caller is about to delete, which do not count as missed.
         """
         for id_, record in page.again.items():
             if record is None:  # another daemon has deleted it
@@ -100,8 +101,8 @@ class FollowUps:
     queue, and a backlog gets further passes at once. A follow-up is delivered twice before it is deleted, in
     case a failover loses the first delivery.
 
-    All queues are polled, because even an unserved queue can store follow-ups: a callback's queue has those
-    that enqueue the group's members.
+    All queues are polled, because even a queue that no daemon serves can store follow-ups. For example, a
+    group's members are enqueued through follow-ups in the queue of the group's callback.
 
     Args:
         others_every_s: the maximum interval for polling the queues that this daemon does not serve. It is
@@ -127,7 +128,7 @@ class FollowUps:
         self._namespace = namespace
         self._served = {queue.name: _Progress(queue) for queue in queues}
         self._others: dict[str, _Progress] = {}
-        """The progress of each queue that has follow-up records, but that this daemon does not serve."""
+        """The delivery progress of each queue that has follow-ups, but is not served by this daemon."""
         self._behind: list[_Progress] = []
         """The progress of each queue that has a backlog of follow-ups, and needs another pass at once."""
         self._errors: dict[str, BrokerError] = {}
@@ -167,7 +168,7 @@ class FollowUps:
         return PassResult(has_progress=bool(pages), next_in_s=wait_s, errors=dict(self._errors))
 
     def _find_others(self, now: float) -> Operation[None]:
-        """Finds out which queues that this daemon does not serve have follow-up records, if that is due."""
+        """Periodically searches the queues that this daemon does not serve for stored follow-ups."""
         if now < self._others_at:
             return
         if now >= self._names_at or not all(map(self._sleeps, self._served)):
@@ -188,10 +189,10 @@ class FollowUps:
         self._others_at = now + min(max(len(names) / _OTHERS_PER_S, _IDLE_S / 2), self._others_every_s)
 
     def _deliver(self, pages: Sequence[tuple[_Progress, Page]]) -> Operation[None]:
-        """Delivers the follow-ups that are due to their target nodes.
+        """Sends the follow-ups in ``pages`` to their target nodes.
 
-        Each is sent a second time later, in case of a failover, and then deleted. Progress is recorded only
-        after the replies, because a pass may be dropped at any round trip.
+        Each follow-up is sent twice, in case a failover loses the first delivery, and is then deleted.
+        Progress is recorded only after the replies, because a pass may be dropped at any round trip.
         """
         due = [progress.to_deliver(page) for progress, page in pages]
         replies = iter((yield from send_each([deliver_follow_up(record) for some in due for record in some])))

@@ -39,7 +39,7 @@ class GracePeriod:
         self._server_ahead_s: float | None = None
 
     def begin(self, reason: str, now: float) -> None:
-        """Suspends the recovery of expired leases until ``length_s`` after this host's next renewal."""
+        """Stops recovering other hosts' tasks until ``length_s`` after this host next renews its leases."""
         if now >= self._until:
             log.info("recovery of other hosts' tasks waits", reason=reason, seconds=self.length_s)
         self._until = now + self.length_s
@@ -58,9 +58,10 @@ class GracePeriod:
             self._until = max(self._until, now + self.length_s)
 
     def note_server(self, run_id: str, now: float) -> None:
-        """Records the server's ``run_id``. If the server is new, this host's leases count as just renewed.
+        """Records the ``run_id`` of the Redis server, which changes with a restart or a failover.
 
-        While there was no server, no other host could take over this host's tasks.
+        After a change, this host's leases count as just renewed. Redis is assumed to have been down for all
+        hosts, so no other host can have taken this host's tasks.
         """
         if run_id != self._run_id:
             self._run_id, self._renewed_at = run_id, now
@@ -78,9 +79,9 @@ class GracePeriod:
         self.begin("the server's clock jumped", now)
 
     def latest_at(self, now: float) -> float | None:
-        """Returns the latest Unix time that the server's clock can show at ``now``, unless it has jumped.
+        """Returns an upper bound for the server's Unix time at the monotonic time ``now``; None if unknown.
 
-        Returns None while the server's clock is not known.
+        If the server shows a later time, its clock has jumped.
         """
         return None if self._server_ahead_s is None else now + self._server_ahead_s + _JUMP_S
 

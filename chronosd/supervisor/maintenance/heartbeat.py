@@ -82,9 +82,10 @@ class Heartbeat:
         self._passed_at = clock()
         self._failing: dict[str, _Renewal] = {}
         self._missing: dict[Lease, bool] = {}
-        """The leases whose entries were not pending in the last pass, and whether each was fresh then.
+        """The leases that the last pass could not renew, because their workers no longer own the entries.
 
-        A lease is fresh if it was renewed so recently that no other host can have taken its task.
+        The value says whether the lease was *fresh*: renewed too recently for another host to have taken the
+        task.
         """
 
     def run_once(self) -> Operation[PassResult]:
@@ -156,8 +157,9 @@ class Heartbeat:
     def _notify_workers(self, lost: dict[Lease, bool]) -> None:
         """Tells each worker which of its unfinished tasks it no longer owns in Redis.
 
-        ``lost`` maps each lease to whether it was *fresh*, that is, recently renewed. No other host can have
-        taken the task of a fresh lease.
+        ``lost`` maps each lease to whether it was *fresh*: renewed too recently for another host to have
+        taken the task. In that case Redis may have lost data, so the worker checks whether the task still
+        exists.
         """
         for worker in self._workers:
             on_board = {lease for lease, state in leases_of([worker]) if state in UNFINISHED}

@@ -34,7 +34,7 @@ class IncidentLog:
         self._crashes: deque[float] = deque(maxlen=_MAX_CRASHES)
         self._data_lost_at: float | None = None
         self._growth: dict[tuple[str, Labels], tuple[int, float]] = {}
-        """The value of each counter of lost leases or trimmed dead letters, and when it last grew."""
+        """The last value of each incident counter, such as lost leases, and when it last grew."""
         self._announced: deque[float] = deque(maxlen=2)
         """The times of the daemon's last two announcements, in Unix seconds by the server's clock.
 
@@ -64,9 +64,9 @@ class IncidentLog:
             announced.append(at)
 
     def recent(self, values: Values) -> Incidents:
-        """Returns recent crashes, lost data or leases, and trimmed dead letters, for the daemon's state.
+        """Returns the daemon's recent incidents, such as crashes and lost data, for publication in Redis.
 
-        ``values`` are the daemon's counters.
+        ``values`` are the daemon's counters, whose growth reveals some incidents.
         """
         now = self._clock()
         for key, count in values.counters.items():

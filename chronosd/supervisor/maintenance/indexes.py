@@ -37,14 +37,17 @@ log = get_logger("chronosd.supervisor")
 
 RENEW_S = 5.0
 ABANDONED_S = 30.0
-"""How long stored limits per key or kind may go unrenewed before a daemon replaces them with its own."""
+"""How long a daemon waits before it replaces a stopped daemon's limits per key or kind in Redis."""
 HEAD_START_S = 3.0
 """The maximum time for which the workers of a starting daemon wait for a backlog to be indexed."""
 _POLL_S = 0.1
 _ASLEEP_S = 10.0
-"""The interval at which a sleeping queue's index is maintained and its limits are renewed."""
+"""How often a sleeping queue's index is maintained.
+
+This also renews its limits per key or kind, so that no other daemon replaces them.
+"""
 _MAX_BEHIND = 4
-"""The maximum number of queues whose backlogs one round trip indexes. Further queues wait their turn."""
+"""The maximum number of queues that index a full batch of their backlog in one round trip."""
 
 
 @dataclass(slots=True)
@@ -63,14 +66,14 @@ class _Queue:
     """Whether this daemon's configured limits have to replace the limits that are stored in Redis."""
     is_indexed: bool
     keeps_foreign: bool
-    """Whether to keep another daemon's limits per key or kind in Redis, even after that daemon stops."""
+    """Whether to leave a stopped daemon's limits per key or kind in Redis, and not replace them."""
     is_behind: bool = False
     checked: Checked | None = None
     renew_at: float = -math.inf
     is_in_effect: bool = False
-    """Whether the last pass found that the limits in Redis equal this daemon's configured limits."""
+    """Whether the limits per key or kind that were last read from Redis match the configuration."""
     foreign: Maintained | None = None
-    """The last reply of `maintain_index`, if the limits in Redis differed from the configured limits."""
+    """The index's last known state, if it shows another daemon's limits per key or kind; otherwise None."""
     foreign_since: float = 0.0
     seen_at: float = -math.inf
 
@@ -84,8 +87,8 @@ class Indexes:
     Args:
         offer: called with the number of tasks that may start, keyed by queue, to offer them to the workers.
         is_serving: returns False while the daemon starts or drains.
-        defers: true for an in-process worker, whose defaults must not replace a daemon's stored limits. It
-            applies to queues that set neither ``per_key`` nor ``per_kind``.
+        defers: if true, a queue that sets neither ``per_key`` nor ``per_kind`` keeps the limits that a daemon
+            has stored in Redis. This is for in-process workers.
     """
 
     name = "indexes"
@@ -117,7 +120,7 @@ class Indexes:
         self._poll_at = -math.inf
         self._head_start_until: float | None = None
         self._errors: dict[str, BrokerError] = {}
-        """The errors from Redis since the last pass that polled all indexed queues, keyed by queue."""
+        """The recent errors from Redis, keyed by queue. Each periodic poll of the indexes clears them."""
         self.wake: Callable[[], None] = lambda: None
         """A callback that makes the next pass of this maintenance loop due at once."""
 
@@ -193,10 +196,9 @@ class Indexes:
         return is_watched and self._pace.is_due(_name(queue), now)
 
     def _note(self, visited: Sequence[_Queue], replies: Sequence[Any], now: float, *, is_poll: bool) -> bool:
-        """Updates the state of each visited queue from its reply of `maintain_index`.
+        """Records the replies of `maintain_index` for these queues, and returns whether any succeeded.
 
-        If ``is_poll`` is true, it also offers the workers the tasks that may start. Returns whether any reply
-        was successful.
+        If ``is_poll`` is true, the tasks that may start are also offered to the workers.
         """
         offers, paused = {}, self._paused()
         for queue in visited:
@@ -226,7 +228,10 @@ def _must_store(queue: _Queue, now: float, *, is_serving: bool) -> bool:
 
 
 def _compare_limits(queue: _Queue, state: Maintained | None, now: float) -> None:
-    """Compares a queue's stored limits with the configured limits, to decide whether to store them next."""
+    """Compares a queue's limits per key or kind in Redis with this daemon's configuration.
+
+    Missing or abandoned limits are flagged in ``queue``, for a later pass to overwrite.
+    """
     earlier, was_watching = queue.foreign, now - queue.seen_at < RENEW_S
     queue.foreign, queue.seen_at = None, now
     queue.is_in_effect = state is not None and state.limits == _text(queue.limits)

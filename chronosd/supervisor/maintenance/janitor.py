@@ -33,14 +33,13 @@ _Set = tuple[QueueKeys, State, float | None, int]
 class Janitor:
     """The maintenance work that deletes archived and completed tasks beyond their maximum age or number.
 
-    It deletes batches until every set is within its limits; 0 means no limit. All sets are trimmed at the
-    configured interval. In between, a check each second finds the sets that have a full batch to delete: at
-    30,000 tasks a second with a retention of five seconds, two million tasks would accumulate in a minute. A
-    sleeping queue needs no check, because it wakes when it has a full batch. An empty queue is not trimmed
-    either.
+    Once per ``janitor.interval``, it trims both sets of every queue that is not empty. A limit of 0 means
+    none. In between, it checks each second for sets that have a full batch to delete, because a busy queue
+    can complete millions of tasks in one interval. A sleeping queue needs no such check, because a full batch
+    wakes it.
 
-    A pass ends after `_ROUND_TRIPS` batches or `_PASS_S`, and the next pass continues at once. Only a pass
-    that has ended counts as progress, and without progress the watchdog ends the daemon.
+    A pass ends after `_ROUND_TRIPS` batches or `_PASS_S`, and the next pass continues at once. A longer pass
+    could make the loop count as stuck, and systemd's watchdog would then end the daemon.
     """
 
     name = "janitor"

@@ -37,7 +37,7 @@ class MaintenanceJobs:
     Such a duty is a *job*. Each pass picks the few most overdue jobs, and does a bounded part of each.
 
     Args:
-        wake: makes the loop run soon.
+        wake: requests a pass of this work soon.
         stored: fires the stored schedules; None to ignore them.
         paused: returns the names of the paused queues.
     """
@@ -121,6 +121,6 @@ class MaintenanceJobs:
         return 0.0 if (yield from send(enqueue_notices(queue))) else None
 
     def _wanted(self) -> dict[tuple[QueueKeys, str], float]:
-        """Returns the due time of each job whose queue is awake, or whose last batch had an error."""
+        """Returns each maintenance job's next due time. A sleeping queue's jobs count only after an error."""
         jobs = self._due_at.items()
         return {job: at for job, at in jobs if job in self._errors or not self._sleeps(job[0].name)}

@@ -28,8 +28,8 @@ _ASK_S = 0.05
 _IDLE_S = 0.1
 """The interval between polls of queues with limits while no task may start.
 
-Unless the daemon is on standby, a task waits at most this long to be offered. The interval is well below
-`BURST_S`, so a rate limit loses no capacity between polls.
+Unless the daemon is on standby, a task waits at most this long to be offered. A rate limit lets tasks catch
+up on a delay of `BURST_S`. This interval is well below that, so no capacity is lost between polls.
 """
 _NEVER_S = 60.0
 _BLOCKED_S = 1.0

@@ -121,7 +121,7 @@ class MaintenanceLoop:
         self.due_at = min(self.due_at, now)
 
     def wake(self) -> None:
-        """Makes the loop due at once, because its work has received something to do between two passes."""
+        """Makes the loop's next pass due at once, because there is something new to do."""
         self.run_soon(time.monotonic())
 
     def replace_work(self, work: Work, now: float) -> None:

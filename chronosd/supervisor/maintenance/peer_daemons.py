@@ -31,7 +31,8 @@ class PeerDaemons:
 
     Args:
         own_name: the unique name under which this worker announces itself.
-        on_change: called when the daemons' lease times change, or which of the queues they serve.
+        on_change: called when those daemons' ``recover_min_idle`` changes, or the set of queues that they
+            serve.
     """
 
     name = "neighbours"  # the loop's name in the status and the metrics
@@ -55,10 +56,10 @@ class PeerDaemons:
         """
 
     def adapted(self, config: Config) -> Config:
-        """Returns the configuration with lease settings that are safe beside the daemons on the same queues.
+        """Returns a copy of ``config`` whose task leases are compatible with daemons on the same queues.
 
-        ``recover_min_idle`` is raised to the daemons' longest lease time, and ``heartbeat_interval`` is
-        lowered to a third of their shortest. A value that the user has set is kept.
+        ``recover_min_idle`` is raised to the longest value among those daemons. ``heartbeat_interval`` is
+        lowered to a third of their shortest ``recover_min_idle``. A value that the user has set is kept.
         """
         fitting = {
             "recover_min_idle": max([config.recover_min_idle, *self._leases_s]),

@@ -107,9 +107,9 @@ class PollingLease:
         return self._is_standby
 
     def skips(self, name: str, since: float = math.inf, /) -> bool:
-        """Whether a loop may skip a queue, because the queue sleeps or another daemon does the polling.
+        """Whether periodic maintenance may skip a queue, because it sleeps or another daemon polls it.
 
-        If ``since`` is given, the queue must have fallen asleep before that monotonic instant.
+        A sleeping queue counts only if it fell asleep before the monotonic time ``since``.
         """
         return self._is_standby or self._sleeps(name, since)
 
@@ -149,18 +149,19 @@ class PollingLease:
 
 
 class OfferPace:
-    """Decides how often a daemon asks a queue with limits for tasks that may start.
+    """Decides how often a daemon counts the tasks that may start in a queue with limits.
 
-    On standby, the daemon asks once a second. If it then finds such tasks, other hosts are not keeping up
-    with the queue, so for a while it asks as often as the daemon that polls. Instants are monotonic.
+    A daemon on standby counts only once a second. If it finds such tasks, other hosts are not keeping up with
+    the queue, so for a while it counts at the full rate. Instants are monotonic.
     """
 
     def __init__(self, is_standby: IsStandby) -> None:
         self._is_standby = is_standby
         self._asked_in: dict[str, int] = {}
-        """When each queue's startable tasks were last counted, in whole seconds, keyed by queue.
+        """The monotonic second in which each queue was last asked how many tasks may start, keyed by queue.
 
-        Whole seconds are used because loops without work wake at whole seconds.
+        The time is rounded down so that the next query falls on a whole second, when an idle supervisor wakes
+        anyway.
         """
         self._found_at: dict[str, float] = {}
 
@@ -172,7 +173,7 @@ class OfferPace:
         )
 
     def note(self, queue: str, offered: int, now: float) -> None:
-        """Records that a queue's startable tasks were just counted, and how many are ``offered``."""
+        """Records that a queue was just polled, and whether any of its tasks were ``offered`` to workers."""
         self._asked_in[queue] = int(now)
         if offered:
             self._found_at[queue] = now

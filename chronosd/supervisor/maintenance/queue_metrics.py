@@ -27,7 +27,7 @@ log = get_logger("chronosd.supervisor")
 
 EVERY_S = 5.0
 _UNSERVED_EVERY_S = 15.0
-"""The interval between passes if ``http`` is not configured, when only unserved queues are read."""
+"""The interval between passes without ``http``, which only warn of tasks that no daemon will run."""
 _MAX_QUEUES = 200
 """The maximum number of queues that are measured in addition to the queues that this daemon serves.
 
@@ -65,8 +65,9 @@ class QueueMetrics:
             serves are read, to warn of their tasks.
         unserved: is notified of the queues that no daemon serves.
         is_unchanged: returns whether a queue still has the tasks that it had at an instant.
-        paused: returns the served queues that are paused, because a pause does not wake a queue.
-        decisions: counts the new dead letters of the queues that are read, by their decision.
+        paused: returns the names of the paused queues. The cached counts of a sleeping queue would miss a new
+            pause.
+        decisions: adds the queues' new dead letters to the metrics, by cause.
     """
 
     name = "queue_metrics"
@@ -192,9 +193,9 @@ class Unserved:
         self._logged: set[str] = set()
 
     def note(self, waiting: Mapping[str, int], now: float) -> None:
-        """Records which queues have tasks but no daemon, and logs when that has lasted or has ended.
+        """Warns if a queue has had tasks but no daemon for `_RESTART_S` seconds, and logs when that ends.
 
-        ``waiting`` is the number of waiting tasks in each queue that no daemon serves.
+        ``waiting`` maps each such queue to its number of pending, scheduled and retry tasks.
         """
         for queue in self._since.keys() - waiting.keys():
             del self._since[queue]

@@ -35,19 +35,20 @@ log = get_logger("chronosd.supervisor")
 _SCRIPTS = ("read_pending", "retry", "requeue", "complete", "archive", "store_steps")
 """The Lua scripts that are loaded in advance on each new connection.
 
-A command whose script is missing is resent after the rest of its pipeline. By then the attempt may have
-ended, and its `Task.cursor` could no longer be stored.
+If Redis lacks a script, its command is resent after the rest of the pipeline, and so runs out of order. For
+example, a write of `Task.cursor` could follow the end of its attempt, and be rejected.
 """
 
 
 class ServedQueues:
-    """The queues that this daemon serves, and two loops that prepare them.
+    """The queues that this daemon serves, and two maintenance loops that prepare them.
 
     One loop creates missing consumer groups, and the other reads which queues are paused. During a reload,
-    they cover the queues of the next configuration too. Instants are monotonic.
+    both loops also prepare the queues of the new configuration. Instants are monotonic.
 
     Args:
-        skips: returns whether a queue can be assumed to still have its consumer group.
+        skips: returns True for a queue whose consumer group need not be checked now, such as a sleeping
+            queue.
     """
 
     def __init__(
@@ -81,7 +82,7 @@ class ServedQueues:
 
     @property
     def is_ready(self) -> bool:
-        """Whether at least one queue has had its consumer group since the start, so that Redis is usable."""
+        """Whether Redis has ever been usable for this daemon: it has found or created some consumer group."""
         return self.setup.is_ready
 
     @property
@@ -115,7 +116,7 @@ class ServedQueues:
         return "; ".join(f"queue {name}: {errors[name]}" for name in self._new(names) if name in errors)
 
     def forget_preparation(self) -> None:
-        """After a failed reload, stops creating consumer groups and reading pauses for its new queues."""
+        """Stops preparing the queues that a reload would have added. Call it if the reload has failed."""
         self._set_names(self.names)
 
     def apply(self, names: Iterable[str]) -> None:
@@ -171,14 +172,14 @@ class QueueSetup:
         self.ready: set[str] = set()
         """The names of the queues whose consumer group has been created or found."""
         self._grown_at = 0.0
-        """The monotonic time at which a queue was last added to ``ready``."""
+        """The monotonic time at which the newest queue in ``ready`` got its consumer group."""
         self.on_lost_group: Callable[[float], None] = lambda _: None
         """A callback that receives the time at which a queue's lost consumer group was created again.
 
         The time is monotonic.
         """
         self.is_ready = False
-        """Whether at least one queue has had its consumer group since the daemon started."""
+        """Whether this daemon has ever found or created the consumer group of at least one queue."""
         self.write_error = ""
         """The one-line error with which Redis rejects writes to all queues; empty while it accepts writes."""
 

@@ -19,7 +19,7 @@ _SUCCEEDED, _DISCARDED = CountedOutcome.SUCCEEDED.label, CountedOutcome.DISCARDE
 
 
 class _Discards(NamedTuple):
-    """How many of a kind's tasks failed and were deleted (``discard``) since the kind was last healthy."""
+    """How many failed tasks a kind has had deleted (``discard``) since it last worked normally."""
 
     tasks: int = 0
     last_at: float = 0.0
@@ -27,9 +27,9 @@ class _Discards(NamedTuple):
     """The seconds between the last two times at which tasks of the kind were discarded."""
 
     def is_ongoing(self, at: float) -> bool:
-        """Whether the kind still seems to be discarding its failed tasks.
+        """Whether the kind's tasks still seem to be failing and getting deleted (``discard``).
 
-        Many must have been discarded, and the time since the last must be less than twice the previous gap.
+        That requires many such deletions, and a recent one: within twice the time between the last two.
         """
         return self.tasks >= MANY_FAILURES and 0 <= at - self.last_at < 2 * self.gap_s
 
@@ -42,9 +42,10 @@ class RecentAttempts:
         self._recent: Counter[Labels] = Counter()
         self._increments: deque[tuple[float, Counter[Labels]]] = deque()
         self._discarded: dict[tuple[str, str], _Discards] = {}
-        """The failed tasks deleted (``discard``) since their kind was last healthy, by queue and kind.
+        """How many failed tasks were deleted (``discard``), keyed by queue and kind.
 
-        This outlasts the sliding window, which holds too few attempts of a rare kind.
+        A count lasts until its kind succeeds again, because a rare kind has too few attempts in a few
+        minutes.
         """
 
     @property
@@ -59,11 +60,11 @@ class RecentAttempts:
         self._discarded.clear()
 
     def count(self, at: float, values: Values) -> list[DaemonKind]:
-        """Advances the sliding window to ``at``, and returns the attempts and failures of each kind in it.
+        """Returns each kind's attempts and failures in the `RECENT_S` seconds before ``at``.
 
-        The window is `RECENT_S` long. The kinds are sorted by failures and then by attempts, highest first. A
-        rare kind is listed even without an attempt in the window, if its tasks keep failing and being deleted
-        (``discard``).
+        It records the growth of the daemon's counters, ``values``, since the last call. Kinds with the most
+        failures come first, and then those with the most attempts. A rare kind whose tasks keep failing and
+        getting deleted (``discard``) stays listed between its attempts.
         """
         totals = Counter(
             {
@@ -102,8 +103,9 @@ class RecentAttempts:
         return sorted(kinds, key=lambda kind: (-kind.failures, -kind.attempts))
 
     def _count_discarded(self, at: float, increment: Counter[Labels]) -> None:
-        """Counts the failed tasks that were just deleted (``discard``), and resets the counts of healthy
-        kinds.
+        """Adds up each kind's failed tasks that were deleted (``discard``), until the kind succeeds again.
+
+        ``increment`` holds the attempts since the last call.
         """
         for (queue, kind, outcome), count in increment.items():
             if outcome == _DISCARDED:

@@ -36,9 +36,9 @@ _Errors = dict[str, BrokerError]
 class Rounds:
     """Tracks the recoverer's progress through the queues' pending entries lists. Instants are monotonic.
 
-    A *round* reads every list to its end, in one or more passes. A sleeping queue is read at most once more,
-    unless chronos-go serves it too. chronos-go shortens the expiry of unique tasks' locks, so every round has
-    to restore that expiry.
+    A *round* reads every list to its end, in one or more passes. Once a queue has fallen asleep, it is read
+    at most once more. The exception is a queue that chronos-go also serves. chronos-go shortens the TTL of
+    unique tasks' locks, so every round visits such a queue to restore the TTL.
 
     Args:
         sleeps: returns whether a queue has been asleep since before an instant.
@@ -65,9 +65,9 @@ class Rounds:
         self._next_round_at = -math.inf
 
     def begin_if_due(self, now: float) -> None:
-        """Begins a new round over the pending entries lists, if the last round has ended.
+        """Begins a new *round*, a scan of all queues for expired leases, unless one is still under way.
 
-        It also does so if a long list has kept the last round going for a whole interval.
+        A round that has already lasted for ``interval_s`` does not hold up the next.
         """
         if self.unfinished and now < self._next_round_at:
             return
@@ -76,9 +76,10 @@ class Rounds:
         self._next_round_at = now + self.interval_s
 
     def advance(self, results: Mapping[str, Recovered], now: float) -> None:
-        """Records how far a pass has read each queue's pending entries list.
+        """Records how far the last pass has read each queue's pending entries list.
 
-        A queue without a result keeps its cursor, and waits for the next round.
+        A queue that is missing from ``results`` keeps its position, and is skipped until the next scan of all
+        queues.
         """
         self.unfinished = [name for name, result in results.items() if result.cursor != START]
         for name, result in results.items():
@@ -121,7 +122,7 @@ class Recoverer:
         self._clock = clock
 
     def run_once(self) -> Operation[PassResult]:
-        """Performs one pass, which recovers the expired leases in the next part of each pending list."""
+        """Performs one pass: scans part of each queue for expired leases, and recovers their tasks."""
         now, rounds = self._clock(), self._rounds
         if not self._grace.is_over(now):
             return PassResult(next_in_s=self._bounded(self._grace.left_s(now)))
@@ -136,8 +137,8 @@ class Recoverer:
     def _next_pass_in_s(self, now: float) -> float | None:
         """Returns the seconds until the next pass, or None for the usual interval.
 
-        The wait is 0 while a pending entries list is only partly read. It is also shorter if a queue that is
-        skipped after an outage may be recovered sooner.
+        It returns 0 while a pending entries list is only partly read. After an outage, a cluster's queue is
+        skipped for a grace period. If that period ends within the interval, the next pass is due at its end.
         """
         if self._rounds.unfinished:
             return 0.0
@@ -179,9 +180,9 @@ class Recoverer:
                 )
 
     def _hold_locks_shared_with_go(self, results: Mapping[str, Recovered]) -> Operation[_Errors]:
-        """Restores the expiry of unique locks in the queues of ``results`` that chronos-go serves too.
+        """Restores the full TTL of unique tasks' locks, which chronos-go shortens when it runs a task.
 
-        chronos-go shortens a lock when it runs the task.
+        ``results`` tells which queues chronos-go also serves.
         """
         shared = [name for name, result in results.items() if result.is_shared_with_go]
         _, errors = yield from run_together({name: hold_locks(self._rounds.queues[name]) for name in shared})

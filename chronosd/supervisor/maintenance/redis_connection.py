@@ -54,7 +54,7 @@ class RedisConnection:
         self.is_new = False
         """Whether the connection is new. The supervisor's loop resets this flag when it has reacted."""
         self.error = ""
-        """Why Redis is unavailable, in one line; empty before the first failure, and after `proved`."""
+        """Why Redis is unavailable, in one line; empty before any failure, and once Redis works again."""
         self._logged_errors: deque[str] = deque(maxlen=16)
         """The error messages that have been logged during the current outage.
 

@@ -37,7 +37,7 @@ class RemoteOrders:
         self._set_quiet = set_quiet
         self._log_action = log_action
         self.obeyed = ""
-        """The id of the last operator's order that took effect; empty if there was none."""
+        """The id of the last remote ``quiet`` or ``resume`` order that took effect; empty if none has."""
 
     def run_once(self) -> Operation[PassResult]:
         read = read_order(self._namespace, self._daemon)

@@ -41,8 +41,8 @@ _RARELY_S = 60.0
 _NEAR_S = 0.2
 """The short interval between memory checks while the server may soon exceed ``janitor.max_memory``.
 
-It applies between half of the limit and the limit, and for a minute after a deletion, because a burst of
-failures can fill the server within a second.
+It applies while the server uses 50 to 100 % of that limit, and for a minute after dead letters were deleted
+to free memory. A burst of failures can fill the server within a second.
 """
 _LOG_AGAIN_S = 3600.0
 
@@ -70,9 +70,9 @@ class MemoryState:
 class ServerMemory:
     """The maintenance work that warns while Redis fills up, and applies ``janitor.max_memory``.
 
-    Each pass reads the memory usage of every server that has a queue. While no queue changes, it normally
-    reads nothing. From 80 %, where chronosd's Prometheus rule alerts, it still reads once a minute, so that
-    the alert can end.
+    Each pass reads the memory usage of every server that has a queue, unless all queues are idle. If a server
+    is at least 80 % full, chronosd's Prometheus rule raises an alert. Even an idle daemon then reads once a
+    minute, so that the alert can end.
 
     Args:
         limit: ``janitor.max_memory`` in bytes; 0 for none.

@@ -54,10 +54,10 @@ class TaskLookup:
         return not self._asked.isdisjoint(entries)
 
     def note_blocked(self, entry: Entry, facts: Mapping[str, Any]) -> None:
-        """Requests that the next pass note in a task's hash that the task blocks its event loop.
+        """Reports that a task blocks its event loop. The next pass stores ``facts`` in the task's hash.
 
-        ``facts`` are the note's content. The note is dropped unless the task's id is known by then; see
-        `ask`.
+        Finding that hash takes the task's id, so call `ask` for the entry first. Otherwise the report is
+        dropped.
         """
         self._reports[entry] = orjson.dumps(dict(facts))
         self.wake()
