@@ -113,10 +113,11 @@ class Autoscaler:
         return counts
 
     def _count_movable(self, pool: Pool, errors: dict[str, BrokerError]) -> Operation[int]:
-        """Returns how many new workers could take over a CPU-bound ``max_in_flight`` slot or ordered key.
+        """Returns how many new workers could relieve workers whose limited tasks compete for one CPU core.
 
-        Such slots can pile up in one worker. A slot moves only when its next task starts, so that task must
-        be pending. `_count_startable` omits it, because the limit still holds it back.
+        Tasks under ``max_in_flight`` or an ordered key can pile up in one worker, because a worker that ends
+        one fetches the next. A new worker can only take over such a next task, so enough tasks must be
+        pending. `_count_startable` omits these tasks, because their limit still holds them back.
         """
         places = self._fleet.layout.places_of(pool.name)
         if not (crowded := sum(map(_crowded, places))):
@@ -151,12 +152,11 @@ class Autoscaler:
             log.info("pool shrinks", pool=pool.name, count=len(layout.places_of(pool.name)))
 
     def _removable(self, pool: Pool, places: Sequence[WorkerPlace], now: float) -> list[WorkerPlace]:
-        """Returns the places that the pool can remove: those of idle workers, highest position first.
+        """Returns the places that the pool can remove, highest position first. The first place always stays.
 
-        The pool's first place always stays. Workers with several slots share even a light load, so it can
-        happen that none is ever idle. One busy worker at a time is then chosen, unless ``overlap_workers`` is
-        false. A worker with a long task is not chosen, because it could still be draining when the pool grows
-        again.
+        Idle workers are preferred. But workers with several slots share even a light load, so perhaps none is
+        ever idle. If ``overlap_workers`` is true, one busy worker at a time is then chosen. That worker must
+        have no long task, or it could still be draining when the pool grows again.
         """
         places = sorted(places, key=lambda place: -place.position)
         ages_s = {place: _ages_s(place, now) for place in places if place.worker and place.position}
@@ -187,9 +187,10 @@ def _utilization(place: WorkerPlace, now: float) -> float:
 
 
 def _crowded(place: WorkerPlace) -> int:
-    """Returns how many tasks with ``max_in_flight`` or an ordered key lack a CPU core in a place's worker.
+    """Returns how many limited tasks compete for the CPU core of a place's worker, and need another worker.
 
-    Each needs a core of its own, and so counts as the load of one more worker. See `Cell.CROWDED`.
+    CPU-bound tasks under ``max_in_flight`` or an ordered key can pile up in one worker. Each surplus task
+    counts as the load of one more worker. See `Cell.CROWDED`.
     """
     return place.worker.board.cells[Cell.CROWDED] if place.worker else 0
 

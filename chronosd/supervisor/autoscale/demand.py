@@ -31,14 +31,14 @@ It is below 1, because even with a backlog, slots are briefly free between two t
 
 _CONFIRMATIONS = round(SAMPLE_S / CONFIRM_S)
 _DEEP = 8
-"""A backlog counts as deep if it would fill the pool's workers this many times.
+"""A backlog counts as deep if it is this many times what the pool's workers can run at once.
 
-Such a backlog has not accumulated by chance.
+That is too much for a random peak, so the pool may grow sooner than usual.
 """
 _RECENT_SAMPLES = round(RECENT_S / SAMPLE_S)
 _HISTORY_SAMPLES = round(600 / SAMPLE_S)
 _RESERVE = 6
-"""The reserve that a pool keeps while its load varies, in standard deviations above the mean load."""
+"""How many spare workers a pool keeps while its load varies, in standard deviations of that load."""
 _NEGLIGIBLE = 0.1
 """The load, in workers, that is too small to keep a worker, such as the CPU time of idle workers."""
 _HYSTERESIS = 0.1
@@ -96,8 +96,8 @@ class Demand:
 
         Args:
             load: the sum of the workers' utilizations; 1 is one fully used worker.
-            of_new_tasks: the load of only those workers that hold a task younger than `RECENT_S`. The pool
-                keeps spare capacity for this part, because more such tasks may arrive.
+            of_new_tasks: the part of ``load`` from workers that hold a recently fetched task (see
+                `RECENT_S`). More such tasks may arrive, so the pool keeps spare capacity in proportion.
         """
         recent = self._recent
         recent.append(load)
