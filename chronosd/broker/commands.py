@@ -123,7 +123,7 @@ class Need(Enum):
     total. A listing therefore waits once, not in each of its round trips.
     """
     OPTIONAL = auto()
-    """The client's call can do without this reply, and does not wait for an unresponsive cluster node."""
+    """The client's call can succeed without the command, and does not wait for an unresponsive node."""
 
 
 @dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen class is slower to instantiate
@@ -139,7 +139,10 @@ class Command(Generic[T]):
     script: Script | None = None
     repeatable: bool = True
     caller: str = ""
-    """The caller id that makes a resent call idempotent; see :mod:`~chronosd.broker.tasks.once`."""
+    """A random id that names the command's receipt in Redis, so that a resend has no effect; may be empty.
+
+    See :mod:`~chronosd.broker.tasks.once`.
+    """
     need: Need = Need.REQUIRED
     load: int = 0
     """The command's estimated cost, roughly in tasks read; 0 if it has not been estimated.
@@ -148,7 +151,7 @@ class Command(Generic[T]):
     """
 
     def with_need(self, need: Need) -> Command[T]:
-        """Returns a copy of the command with a new ``need``: how much the caller depends on the reply."""
+        """Returns a copy whose ``need`` sets how long a client waits for an unresponsive cluster node."""
         return Command(self.words, self.parse, self.script, self.repeatable, self.caller, need, self.load)
 
 
@@ -277,16 +280,17 @@ The runner sends it the results of each attempt, or throws the attempt's BrokerE
 """
 
 Procedure = Generator[list[Command[Any]] | Attempt, list[Any], T]
-"""Any generator of commands that a runner can execute, whether or not it controls its own resending."""
+"""Any generator that a runner can execute: it yields lists of commands, or `Attempt` objects."""
 
 
 @dataclass(frozen=True, slots=True)
 class Confirm:
     """The replicas and disks that must have a write before it counts as successful.
 
-    A confirmed round trip ends with WAIT or WAITAOF, which cover only the writes of their own connection. A
-    script may be resent on a new connection, so it must write something even if its work is already done.
-    Writes reach replicas and disks in order, so confirming the new write also confirms the original.
+    The server confirms with WAIT or WAITAOF, which cover only writes from the same connection. A script that
+    is resent on a new connection must therefore write something, even if its first execution did all the
+    work. Writes reach replicas and disks in order, so confirming the second execution also confirms the
+    first.
     """
 
     replicas: int = 0
@@ -323,9 +327,7 @@ class Confirm:
         return replace(self, share=0.8 * min(3 * self.share, 1))  # a reduced share stays reduced
 
     def appended(self, commands: Sequence[Command[Any]], timeout_s: float) -> list[Command[Any]]:
-        """Returns one server's commands with WAIT, WAITAOF or both appended; unchanged if none is
-        a script.
-        """
+        """Appends WAIT, WAITAOF or both to one server's commands, if any of the commands is a script."""
         if not any(command.script for command in commands):
             return list(commands)
         # If both replicas and disk are requested, WAIT is sent too: WAITAOF alone would learn of a replica's

@@ -84,7 +84,7 @@ class GroupSpec:
 
     @property
     def message(self) -> tuple[Any, ...]:
-        """The callback's address and message, encoded as script arguments for follow.lua."""
+        """The callback's queue, id, delay and message, encoded as script arguments for follow.lua."""
         return (*self.callback.words, self.head, self.tail)
 
 
@@ -101,7 +101,7 @@ class MemberDone:
     result: bytes
     """The member's result, as base64 of its JSON; empty if the member returned nothing."""
     then: Sequence[NextTask] = ()
-    """The tasks to enqueue if the callback is archived because the combined results are too long."""
+    """The callback's ``on_dead_letter`` task, for when the members' results are too long to pass to it."""
 
     @property
     def words(self) -> tuple[Any, ...]:
@@ -115,18 +115,18 @@ class MemberDone:
 class GroupBegins:
     """A follow-up that starts a group in a chain, by enqueueing the members that do not exist yet.
 
-    The part that the members' messages share is sent only once. With a long result or callback, a request
-    with whole messages would take longer than a worker waits for its reply.
+    Every member's message repeats the previous result and the group's callback, which can be long. That part
+    is sent only once, because the request could otherwise time out.
     """
 
     group: GroupSpec
     members: Sequence[tuple[TaskAddress, bytes]]
-    """Each member's address and the first part of its encoded message, in the members' order.
+    """Each member's queue, task id and delay, and the start of its encoded message, in order.
 
-    The rest of the message is shared. The task id in the address also identifies the member in its group.
+    All members share the rest of the message. The task id also identifies the member in its group.
     """
     before_index: bytes
-    """The JSON text that all members' messages share, ending just before the number in ``group_index``."""
+    """The JSON that each member's message has between its own start and the member's index in the group."""
     after_index: bytes
 
     @property
@@ -153,7 +153,7 @@ class GroupWaits:
     """The queue of the group's callback, which holds the group's keys."""
     group_id: str
     seconds: int
-    """The minimum TTL, in seconds, that the group's Redis keys have afterwards."""
+    """The TTL to which the group's Redis keys are extended, in seconds; a longer TTL is kept."""
 
     @property
     def words(self) -> tuple[Any, ...]:
@@ -164,16 +164,16 @@ class GroupWaits:
 
 @dataclass(frozen=True, slots=True)
 class GroupEnds:
-    """A follow-up that ends a group because one of its members was deleted.
+    """A follow-up that tells a group that one of its members was deleted.
 
-    The group's callback is archived, with the results so far. If the group allows failures, the member is
-    reported as failed instead.
+    Normally the group ends, and its callback is archived with the results so far. A group with
+    ``allow_failures`` counts the member as failed, and continues.
     """
 
     group: GroupSpec
     member_id: str
     then: Sequence[NextTask] = ()
-    """The ``on_dead_letter`` task that reports the callback, if the deletion archives the callback."""
+    """The callback's ``on_dead_letter`` task, enqueued if deleting the member archives the callback."""
 
     @property
     def words(self) -> tuple[Any, ...]:

@@ -204,7 +204,7 @@ def frame_of_new(
 ) -> tuple[bytes, bytes, bytes]:
     """Returns the constant parts of a new task's message: before, between and after its id and payload.
 
-    ``state`` is the value of a `State`, because enum members are slow to hash.
+    The result is cached. ``state`` is a `State` as a plain integer, which makes a faster cache key.
     """
     text = encode(Message("", kind, queue, b"", 0, max_retry, no_archive, retention=retention), State(state))
     # Neither separator can occur inside a JSON string, where its quotes would be escaped.

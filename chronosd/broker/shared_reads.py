@@ -17,7 +17,10 @@ from chronosd.errors import BrokerError
 T = TypeVar("T")
 
 MAX_LOAD = 5000
-"""The maximum estimated load of a round trip: 5,000 tasks or simple commands, or 10 MB of messages."""
+"""The limit on the work of one round trip: reading 5,000 tasks, or about 10 MB of messages.
+
+A simple command counts as one task.
+"""
 
 _Step = tuple[list[Command[Any]], int]
 """The commands whose results an operation is waiting for, and their total estimated load."""
