@@ -34,7 +34,7 @@ class HeldTask:
     id: str
     state: State
     payload: dict[str, str]
-    """The task's decoded arguments, including the opaque argument that carries the library's message."""
+    """The task's decoded arguments, including ``chronosd:opaque``, which holds Celery's own message."""
     attempt: int
     entry: str
     has_started: bool
@@ -43,7 +43,7 @@ class HeldTask:
     consumer: str = ""
     """The consumer name of the worker that holds the task; empty if the task is delayed."""
     due_at: float = 0.0
-    """When the task is due, in Unix seconds; 0 unless the function `delayed` has returned the task."""
+    """When a scheduled task or a retry is due, in Unix seconds; 0 except in the listing from `delayed`."""
 
     @property
     def daemon(self) -> str:
@@ -90,7 +90,10 @@ def oldest_pending(queue: QueueKeys) -> Operation[dict[str, str] | None]:
 
 
 def find(queue: QueueKeys, ids: Iterable[str]) -> Operation[list[HeldTask]]:
-    """Returns the adapted tasks among ``ids`` that are delivered or delayed. Raises BrokerError."""
+    """Looks up adapted tasks by id, and returns those that are active, scheduled or in retry.
+
+    Raises BrokerError.
+    """
     found: list[HeldTask] = []
     for part in in_parts(list(dict.fromkeys(ids)), _PAGE):
         rows: list[Any] = yield from send_all(

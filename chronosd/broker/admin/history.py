@@ -54,7 +54,7 @@ _FINISHED_S = 300
 _BEGAN = re.compile(r"\d+ began (\d+\.\d)")
 
 MAX_NAMED_KINDS = 100
-"""The maximum number of kinds that a daemon counts by name in one report.
+"""The maximum number of kinds that get their own counts when a daemon writes its attempts to Redis.
 
 The busiest kinds are named, and the rest are added up under the empty name.
 """
@@ -120,9 +120,9 @@ class Counts:
     waits: Counter[float] = field(default_factory=Counter)
     """A histogram of how long tasks waited to start: counts, keyed by a bucket's upper bound in seconds."""
     kinds: dict[str, KindCounts] = field(default_factory=dict, kw_only=True)
-    """The counts of each kind. Kinds that are not counted by name are added up under the empty name.
+    """The counts of attempts, keyed by kind. Old versions of chronosd count no kinds.
 
-    Daemons of earlier releases count no kinds.
+    A daemon writes at most 100 kinds at a time by name, and adds up the less busy kinds under the empty name.
     """
     reloads: int = field(default=0, kw_only=True)
     """The number of successful reloads and rolling restarts. Daemons of 1.1.0 and earlier count none."""
@@ -150,7 +150,7 @@ class HistoryPoint(Counts):
     is_known: bool = False
     """Whether any daemon has written its counts for the point's period."""
     starts: int = field(default=0, kw_only=True)
-    """The number of daemons that started during this minute or quarter of an hour."""
+    """The number of daemons that began counting attempts in this period, normally by starting."""
 
     def wait_s(self, share: float) -> float | None:
         """Returns the wait time within which ``share`` of the tasks started, such as 0.5 for the median.
@@ -185,7 +185,7 @@ class LiveHistory:
         return self.complete + self.current
 
     def counted_s(self, points: Iterable[HistoryPoint]) -> float:
-        """Returns the number of seconds within the points' periods during which daemons were counting."""
+        """Returns for how many seconds of these minutes or quarters of an hour daemons counted attempts."""
         # An idle daemon reports a point only at its end, so a current point counts even if it is unknown.
         current = {point.at for point in self.current}
         return sum(
@@ -204,14 +204,15 @@ def add_history(
     until: float | None = None,
     began_at: float | None = None,
 ) -> list[Command[None]]:
-    """Returns the commands that add a daemon's counts to the history of a minute (Unix time / 60).
+    """Returns the commands that add a daemon's new counts of attempts to the console's charts.
 
     Resending the commands changes nothing.
 
     Args:
+        minute: the minute to which the counts belong, as Unix time / 60.
         until: when the counters were read, in Unix seconds; by default the start of the minute. It must
-            increase with each report of a daemon.
-        began_at: when the daemon began to count; given only in its first report.
+            increase with each call.
+        began_at: when the daemon began to count; given only in the first call.
     """
     commands: list[Command[None]] = []
     position = minute if until is None else until / MINUTE_S
@@ -259,18 +260,20 @@ def _fields(counts: Counts) -> Iterator[tuple[str, int]]:
 
 
 Finished = dict[tuple[int, int], dict[int, HistoryPoint]]
-"""A cache of the history's points that can no longer change.
+"""A cache of the attempt counts of past periods, which can no longer change.
 
-It is keyed by (a point's length in seconds, the start time of the hash), and then by the point's time.
+Each Redis hash of counts has an item, keyed by (period length, first period's start), and then by each
+period's start.
 """
 
 
 def read_history(
     namespace: Namespace, since: float | None = None, finished: Finished | None = None
 ) -> Operation[tuple[HistoryPoint, ...]]:
-    """Returns the daemons' counts for each completed minute or quarter of an hour since ``since``.
+    """Returns the counts of attempts for each completed minute since ``since``. Raises BrokerError.
 
-    ``finished`` is a cache that the caller keeps between calls; see `read_live_history`. Raises BrokerError.
+    If ``since`` is six hours ago or more, the periods are quarters of an hour. ``finished`` is a cache that
+    the caller keeps between calls.
     """
     return (yield from read_live_history(namespace, since, finished)).complete
 
@@ -321,9 +324,9 @@ def read_live_history(
 
 
 def _began_at(hashes: Iterable[Mapping[str, Any]], points: Sequence[HistoryPoint]) -> float:
-    """Returns when counting began: the earliest start of a daemon in the first period that has counts.
+    """Returns when the first daemon began to count attempts, according to these Redis hashes; 0 if unknown.
 
-    It is 0 if unknown, as when the very first of ``points`` already has counts.
+    If the oldest period in ``points`` has counts, counting may have begun earlier, so the time is unknown.
     """
     first = next((point for point in points if point.is_known), None)
     if first is None or first is points[0]:
@@ -333,9 +336,10 @@ def _began_at(hashes: Iterable[Mapping[str, Any]], points: Sequence[HistoryPoint
 
 
 def _counted_until(hashes: Iterable[Mapping[str, Any]], now: float) -> float:
-    """Returns the time up to which the stored counts of attempts are current: that of the newest report.
+    """Returns the Unix time up to which the counts of attempts in these Redis hashes are complete.
 
-    An idle daemon skips its reports, so the counts are assumed to lag by one announcement interval at most.
+    It is never more than one announcement interval ago: daemons write that often, unless they have nothing to
+    add.
     """
     reports = (float(at) * MINUTE_S for fields in hashes for name, at in fields.items() if name[:3] == "by ")
     return min(max([now - ANNOUNCED_EVERY_S, *reports]), now)

@@ -16,12 +16,12 @@ from chronosd.broker.commands import BATCH_BYTES, Command, Operation
 T = TypeVar("T")
 
 TASK_BYTES = 2048
-"""The number of message bytes that count as much as reading one task (a load of 1)."""
+"""When estimating the work of a round trip, this many bytes of a message count as reading one task."""
 
 _OF_SCRIPTS = {"stats": 5, "weigh_set": 20}
 _OF_OTHER_SCRIPTS = 100
 _OF_RANGES = 25
-"""The estimated cost, in tasks read, of a range or scan command with up to a few hundred short items."""
+"""The estimated work of a range or scan of a few hundred short items: as much as reading 25 tasks."""
 _RANGES = frozenset(("HGETALL", "HSCAN", "SSCAN", "XPENDING", "XRANGE", "XREVRANGE", "ZRANGE"))
 
 _BUDGET_AT = {"list_ready": -3, "list_active": -2, "list_set": -3}
@@ -34,10 +34,10 @@ _OF_ONE_TASK = ("read_brief", "read_task")
 
 
 def with_loads(operation: Operation[T]) -> Operation[T]:
-    """Runs an operation, and sets each command's ``load``: its estimated cost for Redis, in tasks read.
+    """Runs an operation, and estimates each command's work for Redis (``load``), to bound round trips.
 
-    The lengths of messages are unknown until they are listed. A page of tasks is therefore first read with a
-    small limit on the reply's size. If the messages do not fit, the page is read again with its true load.
+    The lengths of messages are unknown in advance, so a page of tasks is first read with room for short
+    messages only. If that is too little, the page is requested again with more room.
     """
     longest = 0
     with closing(operation):
@@ -58,8 +58,8 @@ def with_loads(operation: Operation[T]) -> Operation[T]:
 def _estimated(command: Command[Any], longest: int) -> Command[Any]:
     """Returns a command with its ``load`` set: roughly, the number of tasks that it reads.
 
-    A listing's reply is capped in size, so that the estimate holds. ``longest`` is the size of the longest
-    message listed so far.
+    For a page of tasks, this also caps the reply's size, so that the estimate holds. A single task's message
+    is assumed to have ``longest`` bytes.
     """
     if command.load:
         return command
@@ -77,7 +77,7 @@ def _estimated(command: Command[Any], longest: int) -> Command[Any]:
 
 
 def _pages(commands: Sequence[Command[Any]], results: Sequence[Any]) -> list[tuple[int, RowPage]]:
-    """Returns (index, page) for each page of tasks whose reply `_estimated` has capped in size."""
+    """Returns the pages of tasks in ``results`` that were read with a size cap, each with its index."""
     return [
         (index, result)
         for index, (command, result) in enumerate(zip(commands, results, strict=True))
@@ -86,9 +86,9 @@ def _pages(commands: Sequence[Command[Any]], results: Sequence[Any]) -> list[tup
 
 
 def _load_if_cut(command: Command[Any], page: RowPage) -> int:
-    """Returns the cost, in tasks read, of reading a page again with all its messages.
+    """Estimates the work of rereading a page of tasks whose reply was too small for its messages.
 
-    The result is 0 if the messages already fitted into the first reply.
+    The unit is tasks read; 0 if all messages fitted.
     """
     allowed = command.words[_BUDGET_AT[_name(command)] + 1]
     wanted = [(msg, size) for _, msg, size in page.rows if 0 < size <= allowed]

@@ -38,13 +38,12 @@ def publish(namespace: Namespace, queues: Iterable[str], letters: DeadLetters | 
 def or_published(
     queue: QueueKeys, messages: Iterable[Raw | None], given: Afterwards
 ) -> Operation[Afterwards]:
-    """Returns the ``on_dead_letter`` setting for the group callbacks that a deletion may archive.
+    """Returns the ``on_dead_letter`` setting to use when deleting the tasks with these ``messages``.
 
-    The caller's own setting, ``given``, comes first. Without it, the setting that daemons have stored in
-    Redis for the callback's queue applies, and failing that the setting for ``queue``.
+    Deleting a group's member archives the callback, which the setting reports. The caller's setting,
+    ``given``, is preferred. Next is the setting stored in Redis for the callback's queue, then for ``queue``.
 
-    ``messages`` belong to the tasks to be deleted. Redis is read only if one of them is a member of a group.
-    Raises BrokerUnavailable.
+    Redis is read only if a task is in a group. Raises BrokerUnavailable.
     """
     if not any(isinstance(raw, bytes) and b'"group_id"' in raw for raw in messages):
         return given
@@ -61,11 +60,11 @@ def or_published(
 
 
 def for_cancellations(queue: QueueKeys, given: Afterwards) -> Operation[DeadLetters | None]:
-    """Returns a queue's ``on_dead_letter`` setting if it also reports cancellations, and otherwise None.
+    """Returns a queue's ``on_dead_letter`` setting if that setting includes cancellations; otherwise None.
 
-    ``given`` is the caller's own setting; the daemons' setting is read from Redis. If that read fails, raises
-    BrokerUnavailable. A cluster falls back on ``given`` instead, so that one node's outage does not block the
-    queues on other nodes.
+    A setting in Redis wins, unless the caller's setting, ``given``, names another kind. Raises
+    BrokerUnavailable if Redis cannot be read. A cluster uses ``given`` instead, so that one node's outage
+    does not block other nodes' queues.
     """
     read: Command[bytes | None] = redis_command("HGET", queue.namespace.on_dead_letter, queue.name)
     (entry,) = yield from send_each([read.with_need(Need.OPTIONAL)])

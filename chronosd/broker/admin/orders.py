@@ -40,7 +40,7 @@ def write_order(namespace: Namespace, daemon: str, order: Order, valid_s: float)
 
 
 def read_order(namespace: Namespace, daemon: str) -> Command[Order | None]:
-    """Reads the order that is stored for a daemon; None if there is none, or it is invalid."""
+    """Reads an operator's order (quiet or resume) to a daemon from Redis; None if missing or invalid."""
     return redis_command("GET", namespace.order(daemon), parse=_parse)
 
 

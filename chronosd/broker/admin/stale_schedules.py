@@ -27,7 +27,7 @@ class Defect(NamedTuple):
     """A reason why a stored schedule does not work as intended, with its remedy."""
 
     code: str
-    """The code under which ``doctor`` reports the defect; empty if only a reload can find it."""
+    """The code of ``doctor``'s finding for this defect; empty for a warning that only a reload gives."""
     problem: str
     remedy: str
 
@@ -89,7 +89,7 @@ class Affected:
 
     name: str
     defect: Defect
-    """Why the schedules do not work, as found for the first of them, which ``name`` identifies."""
+    """What is wrong with the first schedule in this summary, which is the schedule called ``name``."""
     count: int = 0
 
     @property
@@ -101,10 +101,10 @@ class Affected:
 def find_defects(
     queue: QueueKeys, defect_of: Callable[[Schedule], Defect | None], until: float
 ) -> Operation[tuple[list[Affected], bool]]:
-    """Checks a queue's stored schedules, including paused schedules, with ``defect_of``.
+    """Finds a queue's broken stored schedules, including paused schedules, with ``defect_of``.
 
-    Returns the defects, grouped by kind and type, and whether all schedules were checked. No further batch is
-    started after the monotonic time ``until``. Raises BrokerError.
+    Returns a summary for each task kind and `Defect.code`, and whether all schedules were checked. No batch
+    is started after the monotonic time ``until``. Raises BrokerError.
     """
     found: dict[tuple[str, str], Affected] = {}
     start = b"-"
