@@ -23,20 +23,19 @@ T = TypeVar("T")
 _Call = tuple[AsyncConnection, "asyncio.Future[list[Any]]"]
 
 _TICKS = 20
-"""The number of consecutive short timers that make up the timeout for a cluster node's answer.
+"""The timeout for a cluster node's answer is split into this many short timers.
 
-Each iteration of the event loop uses up at most one, so there must be enough to connect, log in and get a
-reply.
+A blocked event loop then uses up only one. The number exceeds the loop iterations needed to connect, log in
+and get a reply.
 """
 
 
 @asynccontextmanager
 async def _timeout_in_ticks(stall_timeout_s: float, until: float) -> AsyncIterator[None]:
-    """Like ``asyncio.timeout(stall_timeout_s)``, but hardly counts the time while the event loop is blocked.
+    """Like ``asyncio.timeout(stall_timeout_s)``, but is extended while the event loop is blocked.
 
-    Otherwise a task that blocks the thread would make a healthy node seem unresponsive. ``until`` is the
-    call's deadline, on the loop's clock. The timeout is extended by at most half of the remaining time,
-    because the call's other nodes need the rest.
+    Otherwise a task that blocks the thread would make a healthy node seem unresponsive. The extension takes
+    at most half the time to the call's deadline, ``until`` (loop's clock), because other nodes need the rest.
     """
     loop = asyncio.get_running_loop()
     last_tick_at = (loop.time() + until) / 2 + stall_timeout_s
@@ -84,7 +83,7 @@ class AsyncClusterRunner(AsyncRunner):
     ) -> list[Any]:
         """Sends commands to their nodes in one round trip, and returns each result or BrokerError.
 
-        Without ``resend``, waiting for a stalled node is left to the caller.
+        If ``resend`` is false, the commands for an unresponsive node fail without waiting for the deadline.
         """
         if not commands:
             return []
@@ -99,7 +98,10 @@ class AsyncClusterRunner(AsyncRunner):
             await runner.aclose()
 
     def for_blocking(self, keys: int) -> Sequence[AsyncRunner]:
-        """Returns ``keys`` new runners for blocking reads, one per key, which share the known slot map."""
+        """Returns a new runner for each blocking read; ``keys`` is the number of Redis keys to read.
+
+        All share one slot map.
+        """
         target, name, nodes = self.target, self._client_name, self._nodes
         return [
             AsyncClusterRunner(target, timeout_s=self.timeout_s, client_name=name, nodes=nodes)
@@ -173,11 +175,10 @@ class AsyncClusterRunner(AsyncRunner):
     async def _receive_from(
         self, node: str, commands: Sequence[Command[Any]], call: _Call, until: float, waits: bool
     ) -> list[Any]:
-        """Waits for a node's replies, and returns the results of the commands.
+        """Waits for a node's replies until the deadline ``until``, and returns the commands' results.
 
-        A slow node is checked with PING on another connection, except during a blocking read. If the PING
-        fails too, the call times out early. With ``waits``, the call may instead wait until its deadline,
-        ``until``.
+        A slow node is checked with PING, except during a blocking read. If that fails too, the call times out
+        early, unless ``waits`` is true and only this node can give a needed reply.
         """
         connection, asked = call
         try:
@@ -198,10 +199,10 @@ class AsyncClusterRunner(AsyncRunner):
     async def _keeps_waiting(
         self, node: str, commands: Sequence[Command[Any]], until: float, waits: bool
     ) -> bool:
-        """Whether to continue waiting for a node whose reply is late.
+        """Whether to continue waiting for a node whose reply to ``commands`` is late.
 
-        The node must promptly answer PING on another connection. With ``waits``, it suffices that the reply
-        is needed and there was no failover.
+        Yes if the node promptly answers PING. If ``waits`` is true, also if the client cannot do without the
+        reply and there was no failover.
         """
         try:
             await self._ping(node, until)

@@ -158,10 +158,10 @@ class Nodes:
         self._source = ""
         """The URL of the node from which the current slot map was read."""
         self._suspicion: Counter[str] = Counter()
-        """How much each node is distrusted; the most distrusted are asked for the slot map last.
+        """A distrust score for each node; nodes with higher scores are asked for the slot map later.
 
-        A reply CLUSTERDOWN gives the highest score to its sender, and to the node that supplied the current
-        slot map, because both may be cut off from the cluster.
+        When a node replies CLUSTERDOWN, it gets the highest score, and so does the node that supplied the
+        current slot map. Both may be cut off from the cluster.
         """
         self._is_stale = True
         self.slots = SlotMap()
@@ -178,13 +178,14 @@ class Nodes:
     ) -> Routing[list[Any]]:
         """Routes commands to their nodes, and returns each command's result or BrokerError.
 
-        A command that a node rejects because its hash slot has moved is sent to the new node. A command that
-        any node can answer is sent to another node if the first does not answer.
+        A command whose hash slot has moved is resent to the new node. A command that any node can answer goes
+        to another node if the first does not answer.
 
         Args:
-            wait_until: the monotonic time until which the call waits for stalled nodes.
-            resend: False if the caller resends unanswered commands itself; the call then waits only for the
-                slot map.
+            timeout_s: the time limit, part of which is spent waiting for ``confirm``.
+            wait_until: the monotonic time until which nodes that time out are tried again.
+            resend: False if the caller resends unanswered commands; only the read of the slot map is then
+                retried.
 
         Raises BrokerError if no node answers.
         """
@@ -259,7 +260,7 @@ class Nodes:
     def keeps_waiting(self, node: str, commands: Sequence[Command[Any]], error: BrokerError) -> Routing[bool]:
         """Records that a node did not answer, and returns whether a call should continue to wait for it.
 
-        The call waits only for a stalled node whose replies it needs, and not after a failover.
+        It should if ``error`` is a timeout, the replies are needed, and there was no failover.
         """
         if not self._is_awaited(self._lost(node, error), commands):
             return False
@@ -276,7 +277,7 @@ class Nodes:
                 yield from self._ask_for_slots(until=0.0)
 
     def _is_awaited(self, silent: _SilentNode, commands: Sequence[Command[Any]]) -> bool:
-        """Whether a node has timed out, but is worth waiting for, because ``commands`` need its replies."""
+        """Whether a node has timed out, but a call should wait for replies that no other node can give."""
         if silent.stalled_at is None:
             return False
         needs = {command.need for command in commands if command.words[0] not in ("CLUSTER", *_FOR_ANY_NODE)}
@@ -284,10 +285,10 @@ class Nodes:
         return Need.REQUIRED in needs or (Need.PARTIAL in needs and is_recent)
 
     def _to_resend(self, node: str, part: _Part, silent: _SilentNode, *, was_sent: bool) -> list[int]:
-        """Returns the indexes of a stalled node's unanswered commands that a waiting call should resend.
+        """Returns the indexes of the commands in ``part`` to send again after their node has timed out.
 
-        The node may still execute the commands that it was sent, so those are resent only to a node that has
-        replaced it.
+        If they may have reached the node (``was_sent``), it may still execute them, so they are resent only
+        after a failover.
         """
         if silent.stalled_at is None:
             return []
@@ -411,8 +412,8 @@ class Nodes:
     def _review(self, results: list[Any]) -> list[int]:
         """Handles the errors in ``results``, and returns the indexes of commands whose hash slot has moved.
 
-        It marks the slot map as stale if necessary, and makes the errors retryable in place, so that one
-        node's error does not close the connections to the other nodes.
+        It marks the slot map as stale if necessary. It also changes errors from "reconnect" to "retry",
+        because a caller that reconnects would close the connections to the healthy nodes too.
         """
         moved = []
         for i, result in enumerate(results):
@@ -491,8 +492,8 @@ def slot_of(key: str) -> int:
 def _with_slot(command: Command[Any]) -> tuple[int | None, Command[Any]]:
     """Returns a command's hash slot (None if any node will do), and the command to send.
 
-    A script gets an extra Redis key that never exists, which keeps the script from running on a half-migrated
-    hash slot.
+    A script gets an extra Redis key that never exists. The server rejects commands on missing keys while
+    their hash slot migrates.
     """
     words = command.words
     name = words[0]

@@ -19,9 +19,9 @@ A login is cached only if its password function is slow, or for the nodes of a c
 """
 
 _SLOW_S = 0.5
-"""The duration above which a password function counts as slow, so that its result is reused.
+"""If the user's function takes longer than this to supply the Redis password, its result is cached.
 
-Calling such a function again might exceed the time limit of a short call.
+Running it again for the next connection could make a request with a short timeout fail.
 """
 
 
@@ -116,8 +116,8 @@ class Credentials:
     def hold(self, login: Login) -> None:
         """Caches a login briefly, so that the next connections reuse it.
 
-        A cluster node counts as unresponsive if connecting takes more than a moment. A slow password function
-        must therefore run beforehand, not while connecting.
+        This lets a caller fetch the password before it connects to a cluster node. Fetching it while
+        connecting could take so long that the node would count as unresponsive.
         """
         if login is not self._held:
             self._held, self._held_until = login, monotonic() + _HOLD_S
@@ -159,10 +159,10 @@ class Credentials:
 
 
 def _cause(error: Exception) -> TimeoutError | None:
-    """Returns the ``__cause__`` for a failure to get the password: None unless it was a timeout.
+    """Returns the ``__cause__`` for a failure to get the password: a bare TimeoutError, or None.
 
-    The original error may contain a secret, and a dead letter also stores the causes of its error. A
-    cluster's client must still be able to recognize a timeout.
+    The original error is never used, because it may contain a secret that would end up in a dead letter. A
+    timeout is passed on without its text, because a cluster's client treats timeouts specially.
     """
     return TimeoutError() if isinstance(error, TimeoutError) else None
 

@@ -17,7 +17,7 @@ from chronosd.broker.connection.tls import is_untrusted
 FULL_SERVER_S = 2.0
 """How long to retry if the server aborts TLS handshakes, as at ``maxclients``, and answers no call."""
 _FORGET_S = 10.0
-"""How long after the server last aborted a TLS handshake the time limit for retrying starts afresh."""
+"""After this long without an aborted TLS handshake, the next one is again retried for `FULL_SERVER_S`."""
 
 _CLOSED = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 

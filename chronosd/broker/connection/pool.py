@@ -25,7 +25,10 @@ MAX_CONFIRMING: Final = 32
 """The limit on connections for confirmed writes, each of which occupies a connection while it waits."""
 
 IDLE_S = 5.0
-"""The idle time after which a surplus connection is closed; the closing can take up to twice as long."""
+"""How long a connection may be idle before it is closed, unless it is the most recently used.
+
+The timer may notice up to this much later.
+"""
 
 
 class FairSemaphore:
@@ -49,10 +52,11 @@ class FairSemaphore:
         return thread in self._holders or thread in self._waiters
 
     def acquire(self, timeout_s: float) -> float:
-        """Waits for the thread's turn to call Redis, and returns the monotonic deadline for that call.
+        """Waits until this thread may call Redis, and returns the monotonic deadline for its call.
 
-        The timeout restarts whenever the server answers another thread, so queueing never makes a call fail
-        on a healthy server. Always call `release` afterwards, even after an error.
+        The deadline is ``timeout_s`` from now, but is extended whenever the server answers another thread
+        meanwhile. Queueing therefore never makes a call fail on a healthy server. Always call `release`
+        afterwards, even after an error.
 
         Raises:
             TimeoutError: the server has answered no call for ``timeout_s``.
@@ -72,7 +76,7 @@ class FairSemaphore:
     def release(self) -> None:
         """Releases the current thread's permit.
 
-        If `acquire` has failed, removes the thread from the waiters.
+        Call it even after `acquire` has timed out, to remove the thread from the waiters.
         """
         thread = threading.get_ident()
         with self._mutex:

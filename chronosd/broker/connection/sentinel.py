@@ -45,7 +45,8 @@ class _SentinelView(NamedTuple):
     is_settled: bool
     """Whether no failover is in progress.
 
-    During a failover, its leader reports the old address with the new epoch.
+    During one, a sentinel may report the old address under the new configuration number, which makes it look
+    current.
     """
     is_up: bool
     server: Address
@@ -115,9 +116,9 @@ class PrimaryTracker:
         self._service = service
         self._known: _SentinelView | None = None
         self._last: _SentinelView | None = None
-        """The last accepted view of the primary, which `forget` does not clear.
+        """The last accepted answer of a sentinel about the primary.
 
-        It keeps a sentinel with an outdated view from winning after a lost connection.
+        It outlasts a lost connection, so that outdated answers can still be rejected.
         """
         self._fresh_until = 0.0
         self._enter_process()
@@ -186,11 +187,11 @@ class PrimaryTracker:
         return known.server
 
     def _is_stale(self, best: _SentinelView, answers: int) -> bool:
-        """Whether the sentinels' newest answer, ``best``, has an older configuration than one seen before.
+        """Whether to reject the sentinels' best answer, because an earlier one had a newer configuration.
 
-        Each failover raises the configuration's number (epoch), but setting the sentinels up again resets it.
-        A reset is assumed if all sentinels have answered; ``answers`` counts them. After the primary has
-        failed, a majority suffices.
+        Failovers raise the configuration's number (epoch), but a new setup resets it. A lower number is
+        therefore accepted if all sentinels have answered, or if a majority has and the primary has failed.
+        ``answers`` counts the sentinels that have answered.
         """
         count, last = len(self._sentinels), self._last
         is_new_setup = answers == count or (self._known is None and 2 * answers > count)

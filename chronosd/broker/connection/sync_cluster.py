@@ -35,7 +35,8 @@ class SyncClusterRunner(SyncRunner):
     ) -> list[Any]:
         """Sends commands to their nodes in one round trip, and returns each result or BrokerError.
 
-        Without ``resend``, commands for an unresponsive node fail early, for the caller to retry.
+        If ``resend`` is false, the commands for an unresponsive node fail without waiting for the deadline
+        ``until``.
         """
         wait_until = until if self.waits_for_stalled_node else 0.0
         steps = self._nodes.run(commands, confirm, until - time.monotonic(), wait_until, resend)
@@ -108,9 +109,10 @@ class SyncClusterRunner(SyncRunner):
     def _has_replied(
         self, node: str, connection: SyncConnection, commands: Sequence[Command[Any]], waits: bool
     ) -> bool:
-        """Waits briefly for a node's reply, and returns whether it has begun to arrive.
+        """Waits briefly for a node's reply to ``commands``, and returns whether it has begun to arrive.
 
-        Raises BrokerUnavailable if the call gives up on the node.
+        Raises BrokerUnavailable at the deadline, if the connection fails, or if the node ignores PING too. If
+        ``waits`` is true, an ignored PING is tolerated while the reply is needed.
         """
         runner, until = self._runner(node), connection.deadline.at
         is_stalled = waits and self._nodes.has_stalled(node)

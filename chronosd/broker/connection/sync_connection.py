@@ -124,8 +124,8 @@ class SyncConnection:
     def is_closed(self) -> bool:
         """Whether the connection is unusable: it is closed, or the server has sent unsolicited data.
 
-        Check this before a write, because writing to a closed connection succeeds, and a resend may then run
-        a command twice.
+        Check this first: a write to a closed connection succeeds, and leaves it unknown whether the command
+        ran.
         """
         if self._redis is None or self._reader.has_data():
             return True

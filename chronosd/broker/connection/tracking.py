@@ -33,7 +33,7 @@ except ImportError:  # some builds of Python lack ssl
 _CHECK_S = 1.4
 """How long a tracking connection may be unused before a command is sent to test it."""
 _SILENT_S = 1.9
-"""How long a reply, or the notification for a test write, may take."""
+"""How long a reply or an expected ``CLIENT TRACKING`` notification may take before `check` raises."""
 _PROBE_MS = 10_000
 
 
@@ -101,10 +101,10 @@ class TrackingConnection:
             self.send(redis_command("DEL", self._probe))
 
     def check(self) -> None:
-        """Tests the connection, and raises an error if it no longer works. Call this method twice a second.
+        """Raises an error if the connection no longer works. Call this method twice a second.
 
-        The server must answer in time, report a test write, and accept the test commands. A demoted primary
-        rejects the test write, and in a cluster also the test read.
+        It fails if a reply or the notification for `prove` is overdue, or a command was rejected. A demoted
+        primary rejects the write of `prove`, and in a cluster also this method's periodic read.
         """
         self.exchange()  # first, because the caller may have been too busy to read
         now = self._clock()
