@@ -13,8 +13,8 @@ def cgroup_directories(proc: Path, controller: str) -> Iterator[Path]:
 
     Args:
         proc: the process's directory in /proc.
-        controller: selects the hierarchy in cgroup v1, such as ``cpu``. Some of the directories may belong
-            to other controllers, and then lack its files.
+        controller: selects the hierarchy in cgroup v1, such as ``cpu``. Directories of other controllers may
+            be yielded too, so expect missing files.
 
     Raises OSError or ValueError.
     """

@@ -110,9 +110,8 @@ class Every:
 class EveryFrom:
     """The timing of a schedule that repeats at an interval from a start, which is its first occurrence.
 
-    Whole days count on the local clock, so the time of day stays the same when the zone's offset changes. A
-    skipped local time is read with the previous offset, and a repeated local time means its first instance,
-    so each occurrence exists exactly once. Any other interval counts elapsed time.
+    An interval of whole days keeps its local time of day when the clocks change. If an hour is skipped, 02:30
+    becomes 03:30; if it is repeated, only the first 02:30 counts. Other intervals count elapsed time.
     """
 
     interval: Every
@@ -125,7 +124,7 @@ class EveryFrom:
 
     @property
     def fields(self) -> str:
-        """The interval and its start, such as ``@every 72h0m0s from 2027-01-01T19:00:00``."""
+        """The schedule's spec without its time zone, such as ``@every 72h0m0s from 2027-01-01T19:00:00``."""
         return f"{self.interval.spec} from {self.start.isoformat()}"
 
     @property

@@ -43,7 +43,7 @@ def daylight_warning(rule: Cron, now: float) -> str | None:
 
 
 def _fixed_hours(rule: Cron) -> set[int]:
-    """Returns a cron rule's hours that mean a time of day, unlike intervals such as ``*/2`` or ``0-6``."""
+    """Returns a cron rule's fixed hours, such as 2 in ``30 2 * * *``; none for ``*/2`` or ``0-6``."""
     written, matching = rule.fields.split(), rule.expression.split()[1]
     if matching == "*" or (len(written) == 5 and written[1].startswith(("*", "?"))):
         return set()

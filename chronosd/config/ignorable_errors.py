@@ -21,7 +21,7 @@ from chronosd.wording import did_you_mean
 
 _ADDRESS = ("redis", "namespace")
 _USED = (*_ADDRESS, "max_payload", "declarations", "django", "celery")
-"""The top-level keys that decide what a client stores, and where."""
+"""The top-level settings of chronos.yaml that affect what a client writes to Redis, and where."""
 
 
 def usable_part(tree: Tree, needs: Collection[str]) -> Config | None:
@@ -44,7 +44,9 @@ def usable_part(tree: Tree, needs: Collection[str]) -> Config | None:
 
 
 def replace_alert_urls(tree: Tree) -> None:
-    """Replaces ``alerts.to`` with a placeholder, so that only the daemon needs the secret alert URLs."""
+    """Replaces ``alerts.to`` with a placeholder, so that a client can load the file without the
+    secret URLs.
+    """
     if isinstance(alerts := at(tree.data, ("alerts",)), dict) and "to" in alerts:
         alerts["to"] = ["unused://"]
         tree.problems[:] = [problem for problem in tree.problems if not _is_within(problem.path, "alerts.to")]
@@ -72,7 +74,10 @@ def _concerns(problem: Problem, used: set[str], tree: Tree) -> bool:
 
 
 def _may_stand_for(key: str, used: set[str], tree: Tree) -> bool:
-    """Whether an unknown top-level key may be a typo or synonym for a key in ``used`` or under ``redis``."""
+    """Whether an unknown top-level key may be a typo or synonym for a setting that the client needs.
+
+    Those settings are in ``used``, or under ``redis``.
+    """
     meant = did_you_mean(key.lower(), [*known_keys(()), *RedisConfig.model_fields], "{}")
     absent = [name for name in _ADDRESS if name not in tree.data]
     if meant in used or meant in RedisConfig.model_fields or did_you_mean(key.lower(), absent):
@@ -89,10 +94,10 @@ def _is_within(path: str, section: str) -> bool:
 
 
 def _remove_wrong_tasks(tree: Tree) -> None:
-    """Removes each invalid schedule, and an invalid ``on_dead_letter``, as a whole.
+    """Removes each invalid schedule, and an invalid ``on_dead_letter``, from the parsed configuration.
 
-    Clients fall back on the daemon's definition in Redis. Removing only the invalid key would apply its
-    default, and so describe a different task.
+    The whole section is removed, because a default in place of the invalid value would describe a different
+    task. Clients then use the definition that the daemon has published in Redis.
     """
     schedules = tree.data.get("schedules")
     names = list(schedules) if isinstance(schedules, dict) else []

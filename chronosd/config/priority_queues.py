@@ -33,7 +33,10 @@ def with_levels(queues: dict[str, QueueConfig]) -> dict[str, QueueConfig]:
 
 
 def levels_of(config: Config, queue: str) -> tuple[str, ...]:
-    """Returns a queue's priority levels, highest first. Unless ``django`` is set, that is just the queue."""
+    """Returns the queues for Django's priorities, such as ``emails.high``, ``emails``, ``emails.low``.
+
+    Without the setting ``django``, it returns only ``queue``.
+    """
     found = tuple(f"{queue}{end}" for end in LEVELS)
     return found if config.django is not None and found[0] in config.all_queues else (queue,)
 

@@ -59,10 +59,11 @@ class Rate:
 
         If no period gives an integer, the count per day is rounded down.
 
-        The limits of keys and kinds are stored in this form, because daemons of 0.2 and before ignore all of
-        a queue's limits if they find another. A more exact rate cannot be stored beside it: the versions
-        would compute different intervals between starts, mistake that for a changed limit, and start a task
-        early.
+        The rate limits of keys and kinds are stored in this form for daemons of 0.2 and before. One rate in
+        any other form makes those daemons ignore all of a queue's stored limits.
+
+        Storing the exact rate as well would not help. Old and new daemons would then space the starts
+        differently. Each would mistake the other's spacing for a changed limit, and start a task early.
         """
         periods = (self.period_s, *_UNITS) if self.period_s in _UNITS else _UNITS
         period_s = next((s for s in periods if (self.per_second * s).denominator == 1), 86_400)

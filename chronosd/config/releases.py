@@ -63,8 +63,9 @@ def follow_release(file: str, links: Mapping[str, Path]) -> str:
 def shared_dir(directory: Path) -> Path | None:
     """Returns the directory for the sockets and data that all releases share, such as ``.chronosd-current``.
 
-    Returns None if the path has no symlink, or only a top-level one such as ``/home``, or if the symlink is
-    in a world-writable directory.
+    It lies beside the release link, which is the innermost symlink in the path *directory*. Returns None if
+    there is no such link; a top-level symlink such as ``/home`` does not count. Also returns None if any user
+    could create the shared directory.
     """
     link = release_link(directory)
     if link is None or link.parent == link.parent.parent or link.parent.stat().st_mode & stat.S_IWOTH:

@@ -27,7 +27,7 @@ class RetryDelay:
     """
 
     base: float = 5.0
-    """The initial backoff, in seconds. Each failure doubles it, including the first."""
+    """The base of the exponential backoff, in seconds. The first retry waits up to twice this long."""
     cap: float = 900.0
     """The longest delay, in seconds."""
     jitter: float = 1.0
@@ -79,7 +79,7 @@ class RetryDelay:
 
     @classmethod
     def from_json(cls, handler: Mapping[str, Any]) -> RetryDelay:
-        """Reads the settings from a handler of ``check --json``."""
+        """Reads the backoff settings from one handler's object in the output of ``check --json``."""
         return cls(**{name: handler[key] for name, key in _JSON_KEYS.items()})
 
     def to_report(self, top_level: RetryDelay) -> dict[str, Any]:

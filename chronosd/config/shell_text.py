@@ -34,7 +34,7 @@ def parts_of(text: str) -> tuple[str, ...]:
 
 
 def as_command(line: str) -> str:
-    """Marks a quoted command line, so that the console can tell it from prose."""
+    """Wraps a shell-quoted command line in a `ShellText`, so that the console can tell it from prose."""
     return ShellText("", line, "")
 
 
