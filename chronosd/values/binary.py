@@ -24,10 +24,11 @@ MARK: Final = _KEY.encode()
 def to_jsonable(value: Any, fallback: Callable[[Any], Any], all_bytes: bool = False) -> Any:
     """Converts a value to JSON values, as pydantic's ``to_jsonable_python`` does, but accepts any bytes.
 
-    Only the parts that contain binary data are converted item by item.
+    Bytes that are not UTF-8 become ``{"chronosd:base64": "..."}``.
 
     Args:
-        all_bytes: also encode bytes as base64 if they are valid UTF-8.
+        fallback: converts the objects that pydantic does not know.
+        all_bytes: use base64 even for bytes that are valid UTF-8.
     """
     is_binary = _has_bytes if all_bytes else _has_binary
     if not (all_bytes and _has_bytes(value)):

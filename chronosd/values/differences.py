@@ -56,11 +56,11 @@ class Difference(NamedTuple):
 class _Position(NamedTuple):
     path: str
     hints: list[Any]
-    """The types that are declared at this position, with unions split into their members."""
+    """The types that are declared for this part of the compared value, with unions split up."""
     is_input: bool = False
-    """Whether the sent data here has yet to pass through validators, so that their changes are expected."""
+    """Whether this part of the original value is raw input for validators, which may normalise it."""
     is_validated: bool = False
-    """Whether the sent data here is inside a pydantic instance, and so counts as validated already."""
+    """Whether this part of the original value is inside a pydantic instance, and so already validated."""
     is_exact: bool = False
     is_serialized: bool = False
     """Whether a serializer of the application writes this value, or a value that contains it."""
@@ -84,7 +84,8 @@ def is_equal(sent: Any, arrived: Any) -> bool:
 def mismatch(expected: str, value: Any, path: str) -> str:
     """Formats a type error such as ``expected int, got str '1'``.
 
-    The value is shown only if it is a boolean or a short number, and its name does not suggest a secret.
+    Only booleans and short numbers are shown, also in the form of strings. No value is shown if ``path`` or
+    ``expected`` suggests a secret, as ``args.pin`` does.
     """
     if value is None:
         return f"expected {expected}, got None"
@@ -101,10 +102,10 @@ def differences(
     """Yields the differences between a sent and a received value, except conversions to the declared type.
 
     Args:
-        exact_keys: report each dict key that turns into a string as `Severity.UNSTORABLE`, even in an untyped
-            dict.
-        exact: report conversions too. Those by validators, or from one collection type to another, stay
-            exempt.
+        exact_keys: rate a dict key that turns into a string as `Severity.UNSTORABLE`. By default, that is
+            harmless in an untyped dict.
+        exact: also report conversions such as ``"5"`` to ``5``, unless a validator makes them, or they only
+            change a collection's type.
         name: what errors call the value.
     """
     if type(sent) is dict and type(arrived) is declared and not (exact_keys or exact) and has_fields(arrived):
@@ -219,7 +220,9 @@ def _compare_fields(
 
 
 def _supplied_fields(sent: Any) -> set[str]:
-    """Returns the fields whose values come from the class, not the caller, such as constant defaults."""
+    """Returns the fields that a model or dataclass has filled in itself, such as a model's
+    constant defaults.
+    """
     if not is_model(sent):
         return {field.name for field in dataclasses.fields(sent) if not field.init}
     return {
@@ -317,7 +320,8 @@ def _class_of(hint: Any) -> Any:
 def _alternatives(hint: Any) -> Iterator[Any]:
     """Yields the types that an annotation allows, after resolving unions and aliases.
 
-    If one of them may have validators, the bare ``Annotated`` is yielded too, as a marker.
+    For ``Annotated[...]`` and types such as ``EmailStr``, it also yields the bare ``Annotated``. That tells
+    the caller that a validator may change the value.
     """
     if hint is Any:
         yield hint

@@ -15,12 +15,12 @@ from typing import Any
 OPAQUE = "chronosd:opaque"
 RETRIES = "chronosd:retries"
 SENT = "chronosd:sent"
-"""The result key under which a task that sends a Celery message for the console returns the new task's id."""
+"""The key of the Celery task's id in the result of a task from the console's enqueue form."""
 FROM_FORM = "chronosd:form"
-"""The task header that marks a Celery call from the console's form.
+"""The task header that marks a Celery call as coming from the console's enqueue form.
 
-Such a task only sends Celery's message, and returns its id. Version 1.1.0 would reject an extra argument,
-hence a header.
+The marked task only sends Celery's message, and returns the Celery task's id. The mark is a header because
+chronosd 1.1.0 would reject an extra argument.
 """
 CALL_FORM = '{"args": [...], "kwargs": {...}}'
 
@@ -48,7 +48,7 @@ def is_call(args: Any) -> bool:
 
 
 def library_retries(payload: bytes) -> int:
-    """Returns how often Celery has retried a task. The count is the first key of the payload."""
+    """Returns how often Celery has retried a task, as recorded at the start of the task's payload."""
     found = _COUNT.match(payload)
     return int(found[1]) if found else 0
 
@@ -61,6 +61,6 @@ def without_opaque(args: Any) -> Any:
 
 
 def before_opaque(start: str) -> str:
-    """Returns the first part of a payload for display, without Celery's message and retry count."""
+    """Prepares a truncated payload, ``start``, for display, by removing Celery's message and retry count."""
     shown = start.partition(_KEY)[0]
     return "{" + shown.partition(",")[2] if shown.startswith(f'{{"{RETRIES}":') else shown

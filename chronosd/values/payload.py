@@ -120,9 +120,9 @@ def canonical_fields(fields: Mapping[str, Any], raw: bytes) -> bytes:
 def stable_part(value: Any, raw: bytes, again: bytes) -> bytes:
     """Returns the JSON of ``value`` without the fields that change each time it is encoded.
 
-    ``raw`` and ``again`` are two canonical encodings, which differ if a serializer encrypts a field. The
-    whole field is left out, because parts such as a timestamp or an encryption key's name may differ only in
-    another process.
+    ``raw`` and ``again`` are two canonical encodings, which differ if a serializer encrypts a field. Even the
+    matching parts of such a field are left out: a timestamp or an encryption key's name may match now, but
+    differ in another process.
     """
     if raw == again:
         return raw
@@ -147,7 +147,7 @@ class Encoder:
         self._max_bytes = max_bytes
         self._size = 0
         self._written: dict[int, tuple[Any, Any, bytes]] = {}
-        """Each object that pydantic has serialised, with its plain form and its JSON, keyed by its `id`."""
+        """The objects that pydantic has serialised, keyed by `id`: (object, JSON-ready data, JSON)."""
         self._error: tuple[Any, Exception] | None = None
         """The object that could not be serialised, and why. orjson hides exceptions of its callback."""
 
@@ -338,7 +338,7 @@ def _arranged(original: Any, dumped: Any, *, sort_keys: bool) -> Any:
 
 
 def _common(original: Any, first: Any, second: Any) -> Any:
-    """Returns the parts that are equal in two encodings of *original*, for `stable_part`.
+    """Compares two JSON forms of *original*, and leaves out the parts that differ, such as encrypted fields.
 
     If a serializer writes a scalar as an object, that object is compared as a whole.
     """

@@ -21,9 +21,9 @@ _EXACT_FLOATS = range(-(2**53), 2**53 + 1)
 
 
 class PlainType:
-    """A check for values of a JSON type that needs no pydantic, such as ``list[int] | None``.
+    """Checks values against a simple JSON type, such as ``list[int] | None``, without pydantic.
 
-    ``items`` maps ``list`` or ``dict``, if the type allows it, to the type of its items.
+    ``items`` holds the check for the elements of an allowed container, keyed by ``list`` or ``dict``.
     """
 
     __slots__ = ("items", "scalars")

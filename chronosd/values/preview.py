@@ -28,7 +28,10 @@ _LIMITS = ((MAX_BYTES, MAX_BYTES), (400, 20), (200, 10), (60, 3), (24, 1))
 Truncating only the preview's end would let the body of a mail hide the recipient.
 """
 _FIELDS_PER_ITEM = 4
-"""A preview shows this many times more keys of a nested dict than list items, which tend to be alike."""
+"""A preview's limit on the entries of a nested dict, as a multiple of its limit on list items.
+
+Lists need fewer, because their items tend to be alike.
+"""
 _MASKED = 8 * MAX_BYTES
 """How many characters of a string are searched for passwords. A URL may extend beyond the shown part."""
 _LITERAL = 60
@@ -46,7 +49,7 @@ def of_text(text: str) -> str:
 
 
 def of_json(raw: bytes) -> str:
-    """Returns a short preview of encoded arguments or an encoded result, without the opaque argument."""
+    """Returns a short preview of encoded arguments or an encoded result, omitting any Celery message."""
     if len(raw) <= MAX_BYTES and not _NEEDS_DECODING.search(raw):
         return raw.decode(errors="replace")
     try:
@@ -61,9 +64,9 @@ def of_json(raw: bytes) -> str:
 
 
 def _of_repr(text: str) -> str:
-    """Shortens each string literal in an adapted library's ``repr`` of a task's arguments.
+    """Shortens each string literal in Celery's ``repr`` of a task's arguments.
 
-    The ``repr`` is not truncated as a whole, because its middle may be the argument that matters.
+    Shortening the ``repr`` as a whole would cut out its middle, and could hide an entire argument.
     """
     return "'".join(_shortened(part, _LITERAL) for part in mask(_shortened(text, _MASKED)).split("'"))
 

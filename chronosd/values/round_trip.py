@@ -89,13 +89,15 @@ def encode_exactly(
     """Encodes a function's argument as JSON, and checks strictly that decoding restores it.
 
     Unlike :func:`encode_as`, it rejects conversions such as ``"5"`` to an ``int``, and models that change
-    when they are validated again. Where no type is declared, it accepts only JSON values. A serializer's
-    changes are accepted, and a dropped field only causes a warning.
+    when they are validated again. Where no type is declared, it accepts only JSON values.
+
+    The application's own serializers may change a value. A field that is lost, as when the declared class
+    lacks it, only causes a warning.
 
     Args:
-        is_default: the value is the parameter's default. Django's lazy strings, a serializer's changes and
-            dropped fields are then rejected too. The caller omits a rejected default, and the worker uses its
-            own.
+        is_default: the value is the parameter's default. Changes by serializers, lost fields and Django's
+            lazy strings are then errors too. The caller omits a rejected default from the payload, and the
+            worker uses its own.
     """
     check_size(value, name, max_bytes)
     if is_default and any(is_lazy_text(part) for _, part in walk(value, name)):
@@ -121,7 +123,7 @@ def encode_unchecked(value: Any) -> bytes:
 def _encode_for(declared: Any, value: Any, name: str, max_bytes: int) -> tuple[Encoder, bytes]:
     """Encodes a value for a declared type, and returns the encoder and the JSON.
 
-    All bytes are written as base64 if some would otherwise be decoded as text, as with ``str | bytes``.
+    All bytes are written as base64 if that is what makes the value arrive equal, as with ``str | bytes``.
     """
     encoder = Encoder(value, name, max_bytes)
     raw = encoder.encode()
@@ -220,9 +222,10 @@ def _warn(encoder: Encoder, part: Any, declared: Any, problem: str) -> None:
 
 
 def is_first_warning(name: str, value: Any, declared: Any = Any) -> bool:
-    """Records a warning, and returns whether it is the first for this name, class and declared type.
+    """Whether to warn that a value does not arrive equal, which each process does only once per case.
 
-    Each process has its own record. The result is always False once it holds `_MAX_WARNINGS` warnings.
+    A case consists of ``name``, the value's class and the declared type. The call records the case. After
+    `_MAX_WARNINGS` cases, it always returns False.
     """
     key = name, repr(type(value)), repr(declared)
     if key in _warned or len(_warned) >= _MAX_WARNINGS:

@@ -40,10 +40,11 @@ def is_excluded(owner: Any, name: str) -> bool:
 
 
 def ignored_serializers(hint: Any, path: str, seen: set[type]) -> Iterator[str]:
-    """Yields the paths, such as ``card.number``, of the serializers in an annotation that have no effect.
+    """Finds the pydantic serializers that an annotation declares, but that never run.
 
-    A value is written without its annotation, so only serializers within a model or a pydantic dataclass run.
-    The classes in ``seen`` are skipped.
+    Yields their paths, such as ``card.number``. chronosd serializes a value without consulting its
+    annotation, so only serializers within a model or a pydantic dataclass run. The classes in ``seen`` are
+    skipped.
     """
     from pydantic import PlainSerializer, WrapSerializer
 
@@ -111,8 +112,7 @@ def _has_plain_fields(owner: Any) -> bool:
 def _has_serializer_method(owner: type) -> bool:
     """Whether a class has a method with pydantic's ``field_serializer`` or ``model_serializer``.
 
-    It checks the class too, because older versions of pydantic move the decorator's data from the method to
-    the class.
+    Older versions of pydantic move the decorator's data from the method to the class, so both are searched.
     """
     decorators = getattr(owner, "__pydantic_decorators__", None)
     if decorators and (decorators.field_serializers or decorators.model_serializers):
