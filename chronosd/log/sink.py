@@ -61,10 +61,10 @@ class Sink:
     """Writes whole lines to one descriptor; drops and counts those that cannot be written at once.
 
     Args:
-        wait_every_s: unless None, the sink waits for room: at most a second per line, and a second in each
-            period of this length. It also accepts longer lines. This suits a developer's terminal, which a
-            burst of tasks fills faster than it scrolls. After a timeout, the sink does not wait again until a
-            whole line has been written.
+        wait_every_s: set for a developer's terminal, which a burst of tasks fills faster than it scrolls. The
+            sink then accepts lines longer than `MAX_LINE`, and waits for room. It waits at most one second
+            per line, and at most one second every ``wait_every_s`` seconds. After a timeout, it does not wait
+            again until a whole line has been written.
     """
 
     def __init__(

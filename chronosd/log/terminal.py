@@ -27,7 +27,10 @@ from chronosd.tracebacks import fold_libraries
 from chronosd.wording import counted, escaped
 
 EDIT_VARIABLE = "_CHRONOSD_EDIT"
-"""The environment variable that names the file where ``run --reload`` on a terminal notes each edit."""
+"""The environment variable with the path of a file that names the last edited source file, for the log.
+
+``run --reload`` sets it only on a terminal.
+"""
 
 Fields = dict[str, Any]
 
@@ -45,7 +48,10 @@ _REDUNDANT = "worker could not load"
 """An event that is left out, because it always follows ``worker died``, which gives the same cause."""
 _IN_PROCESS = "running tasks in this process, without a daemon"
 _NO_CRASH = (None, 9, 15)
-"""The values of the field ``signal`` for a worker that exited by itself, or that the supervisor ended."""
+"""The signals that indicate no crash in the event ``worker ended``: none, SIGKILL and SIGTERM.
+
+That event reports a planned exit, so the supervisor has presumably sent the signal.
+"""
 _BLOCKS = ("problems", "stack", "exception")
 """Fields that are printed below the line."""
 _DIM, _RED, _GREEN, _YELLOW = 2, 31, 32, 33
@@ -239,9 +245,9 @@ _SENTENCES: Mapping[str, Callable[[Fields], str]] = {
 
 
 def _edit(*, clear: bool = False) -> str:
-    """Returns the file whose edit ``run --reload`` has detected; empty if the log has already named it.
+    """Returns the name of the edited file that ``run --reload`` has noticed; empty if there is none.
 
-    ``clear`` marks the edit as logged.
+    ``clear`` erases the name, so that only one log line reports the edit.
     """
     with suppress(KeyError, OSError):
         record = Path(os.environ[EDIT_VARIABLE])
