@@ -93,10 +93,7 @@ class Amount:
     whole: bool = False
     """Whether fractions of a second are rejected."""
     false_is_zero: bool = False
-    """Whether the setting accepts ``false`` for "off", which is stored as 0.
-
-    The number 0 itself is still rejected if it is below ``least``.
-    """
+    """Whether ``false`` means "off", and is stored as 0. The number 0 is still rejected below ``least``."""
 
     def read(self, value: Any) -> float:
         """Parses a setting's value into a number, and checks its limits. Raises ValueError."""

@@ -44,9 +44,7 @@ def usable_part(tree: Tree, needs: Collection[str]) -> Config | None:
 
 
 def replace_alert_urls(tree: Tree) -> None:
-    """Replaces ``alerts.to`` with a placeholder, so that a client can load the file without the
-    secret URLs.
-    """
+    """Replaces ``alerts.to`` with a placeholder, so that clients can load the file without its secrets."""
     if isinstance(alerts := at(tree.data, ("alerts",)), dict) and "to" in alerts:
         alerts["to"] = ["unused://"]
         tree.problems[:] = [problem for problem in tree.problems if not _is_within(problem.path, "alerts.to")]

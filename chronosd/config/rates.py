@@ -62,8 +62,8 @@ class Rate:
         The rate limits of keys and kinds are stored in this form for daemons of 0.2 and before. One rate in
         any other form makes those daemons ignore all of a queue's stored limits.
 
-        Storing the exact rate as well would not help. Old and new daemons would then space the starts
-        differently. Each would mistake the other's spacing for a changed limit, and start a task early.
+        If the exact rate were stored too, old and new daemons would space starts differently. Each would
+        mistake that for a changed limit, and start a task early.
         """
         periods = (self.period_s, *_UNITS) if self.period_s in _UNITS else _UNITS
         period_s = next((s for s in periods if (self.per_second * s).denominator == 1), 86_400)

@@ -48,10 +48,7 @@ _REDUNDANT = "worker could not load"
 """An event that is left out, because it always follows ``worker died``, which gives the same cause."""
 _IN_PROCESS = "running tasks in this process, without a daemon"
 _NO_CRASH = (None, 9, 15)
-"""The signals that indicate no crash in the event ``worker ended``: none, SIGKILL and SIGTERM.
-
-That event reports a planned exit, so the supervisor has presumably sent the signal.
-"""
+"""The signals (none, SIGKILL, SIGTERM) that indicate no crash when a worker's exit was planned."""
 _BLOCKS = ("problems", "stack", "exception")
 """Fields that are printed below the line."""
 _DIM, _RED, _GREEN, _YELLOW = 2, 31, 32, 33

@@ -220,9 +220,7 @@ def _compare_fields(
 
 
 def _supplied_fields(sent: Any) -> set[str]:
-    """Returns the fields that a model or dataclass has filled in itself, such as a model's
-    constant defaults.
-    """
+    """Returns the fields that a model or dataclass has filled in itself, as from constant defaults."""
     if not is_model(sent):
         return {field.name for field in dataclasses.fields(sent) if not field.init}
     return {

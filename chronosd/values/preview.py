@@ -28,9 +28,9 @@ _LIMITS = ((MAX_BYTES, MAX_BYTES), (400, 20), (200, 10), (60, 3), (24, 1))
 Truncating only the preview's end would let the body of a mail hide the recipient.
 """
 _FIELDS_PER_ITEM = 4
-"""A preview's limit on the entries of a nested dict, as a multiple of its limit on list items.
+"""A preview's limit on a nested dict's entries, as a multiple of its limit on list items.
 
-Lists need fewer, because their items tend to be alike.
+List items tend to be alike, so fewer suffice.
 """
 _MASKED = 8 * MAX_BYTES
 """How many characters of a string are searched for passwords. A URL may extend beyond the shown part."""

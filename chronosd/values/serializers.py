@@ -40,11 +40,10 @@ def is_excluded(owner: Any, name: str) -> bool:
 
 
 def ignored_serializers(hint: Any, path: str, seen: set[type]) -> Iterator[str]:
-    """Finds the pydantic serializers that an annotation declares, but that never run.
+    """Yields the paths, such as ``card.number``, of an annotation's serializers that never run.
 
-    Yields their paths, such as ``card.number``. chronosd serializes a value without consulting its
-    annotation, so only serializers within a model or a pydantic dataclass run. The classes in ``seen`` are
-    skipped.
+    chronosd serializes a value without its annotation, so only serializers within a model or a pydantic
+    dataclass run. The classes in ``seen`` are skipped.
     """
     from pydantic import PlainSerializer, WrapSerializer
 
