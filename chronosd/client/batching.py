@@ -38,9 +38,9 @@ class _Call:
 
 
 def _most_calls(unsent: Sequence[_Call]) -> int:
-    """Returns how many calls may share the next round trip.
+    """Returns how many waiting enqueue calls may share the next round trip.
 
-    If any call has a key or a debounce, the calls must fit into one batch, so that they keep their order.
+    Tasks with a key or a debounce must keep their order, so they limit it to one Redis command.
     """
     flows = [call.draft.new.flow for call in unsent[:_MAX_CALLS]] if len(unsent) > BATCH else ()
     return BATCH if any([flow.is_ordered for flow in flows if flow]) else _MAX_CALLS
@@ -86,7 +86,7 @@ class Batcher:
         self._lifetime = self._until_the_loop_ends()
 
     async def open(self) -> None:
-        """Makes the event loop close the connection when the loop ends."""
+        """Arranges for the connections to Redis to be closed when the event loop ends."""
         await anext(self._lifetime)
 
     async def aclose(self) -> None:
@@ -233,9 +233,9 @@ class Batcher:
                 call.future.set_result(None)
 
     async def _until_the_loop_ends(self) -> AsyncGenerator[None, None]:
-        """Closes the connections when this generator is closed, and is suspended until then.
+        """An async generator that waits to be closed, and then closes the connections.
 
-        It is closed by `aclose`, or by ``asyncio.run``, which closes all async generators at its end.
+        `aclose` closes it, or else ``asyncio.run``, which closes all async generators at its end.
         """
         try:
             yield

@@ -132,7 +132,10 @@ class Bulk:
         self._failure: ChronosError | None = None
 
     def check_all(self) -> Sequence[Draft]:
-        """Checks the remaining tasks now, and returns all drafts. Raises InvalidTask, PayloadTooLarge."""
+        """Validates all tasks before any is sent, and returns the drafts.
+
+        Raises InvalidTask, PayloadTooLarge.
+        """
         self._checked += self._drafts
         return self._checked
 
@@ -230,12 +233,12 @@ def delivery(
 ) -> Attempts[None]:
     """Returns the procedure that sends batches, and stores the replies in their drafts.
 
-    Unanswered batches are resent until the monotonic time ``until``. Ordered batches of one queue are sent
-    one at a time, and the time limit starts anew for each. If one fails, the queue's later batches are not
-    sent.
+    Unanswered batches are resent until the monotonic time ``until``. A queue's batches with a key or a
+    debounce are sent one at a time, each with a new time limit. If one of those fails, so do the queue's
+    unsent batches.
 
     Args:
-        maybe_enqueued: these batches, or other batches of the same call, may have been stored already.
+        maybe_enqueued: tasks of this call may be stored already, so a BrokerUnavailable must say so.
         options: ``confirm`` and ``on_failure`` of :func:`~chronosd.broker.tasks.once.resend_until_answered`.
     """
     send = _send if len(batches) == 1 else _send_in_rounds

@@ -74,9 +74,9 @@ class Poller:
     until: float
     """The call's monotonic deadline."""
     reply_s: float = 0.0
-    """The minimum time that a read waits for its reply, even beyond the deadline.
+    """The minimum timeout of a read, even beyond the deadline.
 
-    A shorter wait would blame a healthy server, and close a connection that other coroutines share.
+    A shorter one could expire on a healthy server, and close a connection that other coroutines share.
     """
     pace: Pace = field(default_factory=lambda: Pace(monotonic()))
     _commands: int = field(default=0, init=False)

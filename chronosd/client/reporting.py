@@ -35,9 +35,9 @@ _order_locks: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = Wea
 
 @contextmanager
 def reporting(drafts: Sequence[Draft]) -> Iterator[None]:
-    """Calls the ``before_enqueue`` hooks for drafts, and after the block ``not_enqueued`` for failures.
+    """Calls the enqueue hooks around a block that sends drafts, or writes their outbox rows.
 
-    The block sends the drafts, or writes their outbox rows.
+    ``before_enqueue`` runs first, and ``not_enqueued`` runs afterwards for each failure.
     """
     announced: _Announced = []
     has_raised = True
@@ -74,14 +74,14 @@ def report_rejected(drafts: Iterable[Draft], wait: Callable[[Any], Any] | None =
 
 
 async def areport_rejected(drafts: Iterable[Draft]) -> None:
-    """Calls the ``not_enqueued`` hooks for the outbox drafts that Redis has rejected, from a coroutine."""
+    """The async form of `report_rejected`: calls the ``not_enqueued`` hooks for rejected outbox tasks."""
     await _aretract(_tasks_of(filter(_rejection, drafts)), False)
 
 
 def _order_lock(drafts: Sequence[Draft]) -> asyncio.Lock:
-    """Returns a lock to hold while the ``before_enqueue`` hooks run, so that they do not reorder tasks.
+    """Returns the lock that keeps a slow ``before_enqueue`` hook from reordering enqueue calls.
 
-    Order matters only if a draft has a key or a debounce. Otherwise the lock is new, and delays nothing.
+    Calls with a key or a debounce share one lock per event loop. Other calls get a new lock.
     """
     if _in_hook.get() or not any(draft.new.flow and draft.new.flow.is_ordered for draft in drafts):
         return asyncio.Lock()

@@ -24,11 +24,11 @@ from chronosd.errors import ChronosError, ConfigError
 
 
 class TemporaryServer:
-    """The temporary server of a test session. It starts at first use.
+    """The Redis server to which the pytest fixtures redirect clients. It starts at first use.
 
     Args:
-        application_urls: returns the URLs of the application's server.
-        redirects_urls: also redirects every client that was given one of these URLs.
+        application_urls: returns the URLs of the application's real server.
+        redirects_urls: always redirect a client, even if one of these URLs was passed to it explicitly.
     """
 
     current: ClassVar[TemporaryServer | None] = None
@@ -37,18 +37,21 @@ class TemporaryServer:
         self._application_urls = application_urls
         self._redirects_urls = redirects_urls
         self.replaced: set[str] = set()
-        """The addresses of the Redis servers that the temporary server has replaced in this test."""
+        """The addresses of the real Redis servers whose clients or workers the current test redirected."""
         self.reached: set[str] = set()
-        """The addresses of the application's real Redis servers that clients kept using in this test."""
+        """The application's Redis addresses whose clients the current test did not redirect."""
         self._workers: list[tuple[str, Callable[[], bool]]] = []
-        """The original Redis address of each `Worker` on the temporary server, and whether it runs."""
+        """For each `Worker` that a test has redirected: its real Redis address, and whether it runs."""
         self.test_servers: set[str] = set()
         """The URLs of the Redis servers that fixtures have started. Their clients are never redirected."""
         self.worker_url = ""
         """The Redis URL of the fixture ``chronosd_worker``. While set, it replaces the temporary server's."""
         self._own_url = ""
         self._cores: dict[tuple[Core, str], Core] = {}
-        """The `Core` that each client uses in this test, keyed by its original `Core` and `worker_url`."""
+        """The connections that each client uses in the current test.
+
+        The key is a pair of the client's original `Core` and `worker_url`.
+        """
         self._lock = threading.RLock()
         self._cleanup = ExitStack()
 
@@ -70,9 +73,9 @@ class TemporaryServer:
                     core.close()
 
     def url_for_worker(self, url: str, is_running: Callable[[], bool], *, is_from_file: bool) -> str | None:
-        """Returns the temporary server's URL if ``url`` is the application's server; otherwise None.
+        """Returns the URL of the tests' Redis server if a `Worker`'s ``url`` is the application's; else None.
 
-        ``is_from_file`` means that the `Worker` has its URL from chronos.yaml. Raises ConfigError.
+        A URL from chronos.yaml (``is_from_file``) counts as the application's. Raises ConfigError.
         """
         if not self._is_application_server(url, is_from_file):
             return None
@@ -130,7 +133,7 @@ class TemporaryServer:
 
 
 class _Redirected(Core):
-    """A copy of a client's `Core` for the test's Redis server, without a password or ``confirm``."""
+    """A copy of a client's `Core` for the pytest fixtures' Redis server, without password or ``confirm``."""
 
     def __init__(self, original: Core, url: str) -> None:
         own = original.drafter
@@ -143,9 +146,9 @@ class _Redirected(Core):
 
 
 def _set_core(client: Any, core: Core) -> None:
-    """The setter of ``client.core`` in a test.
+    """Sets ``client.core`` during a test. A copy for the temporary server is replaced by its original.
 
-    It unwraps a `_Redirected`, which must not outlast the test.
+    The copy must not outlast the test.
     """
     vars(client)["core"] = core.original if isinstance(core, _Redirected) else core
 

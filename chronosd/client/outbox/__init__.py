@@ -53,17 +53,17 @@ _ROW_OPTIONS: Final = OPTIONS.keys() - {
     "timeout",
     *FlowOptions.__annotations__,
 }
-"""The names of the enqueue options that an outbox row stores unchanged."""
+"""The enqueue options that are copied into an outbox row. Some, such as ``at``, are then converted."""
 
 _FINGERPRINT = re.compile(r'"fingerprint: ([0-9a-f]{64})":null')
 _DEFAULTS = re.compile(r'"defaults: ([^"]*)":null\}$')
-"""Extracts the names of the defaulted arguments from the string that `_context_of` returns."""
+"""Extracts the names of the arguments that the caller omitted, from an outbox row's option ``trace``."""
 
 _BACKOFF_FACTOR: Final = 5
-"""The pause after a failed send of outbox tasks, as a multiple of that send's duration.
+"""The pause in sending outbox tasks after a failed send, as a multiple of that send's duration.
 
-Without it, each of the application's requests would wait while Redis does not answer. The skipped tasks stay
-in the outbox table, from which a daemon sends them.
+Tasks are sent right after each commit, so a silent Redis would otherwise delay every commit. A relay sends
+the tasks of the pause.
 """
 
 _backoff_until: WeakKeyDictionary[Drafter, float] = WeakKeyDictionary()
@@ -80,11 +80,11 @@ class OutboxRow(NamedTuple):
     args: str
     """The task's arguments as JSON, exactly as they are stored with the task."""
     options: str
-    """A JSON object with the enqueue options that differ from the defaults; times and durations in seconds.
+    """The enqueue options that differ from the defaults, as a JSON object; times and durations in seconds.
 
-    It also has ``namespace``, and may have ``expires_at``. A task with a custom id has ``receipt``, the name
-    of its receipt. A unique or debounced task has ``digest``, the hash of its arguments, unless that is the
-    SHA-256 of ``args``.
+    The object always has ``namespace``, and may have ``expires_at``. ``receipt`` names the receipt of a task
+    with a custom id. ``digest`` is the hash for ``unique`` or ``debounce``; it defaults to the SHA-256 of the
+    column ``args``.
     """
 
 
@@ -172,8 +172,8 @@ def _with_instants(task: NewTask, now_ms: int) -> NewTask:
 def _context_of(draft: Draft, payload: bytes) -> str:
     """Encodes a task's trace context and headers as one string, for its outbox row.
 
-    The arguments' fingerprint and the names of defaulted arguments are added as headers without a value.
-    Older daemons ignore such headers, whereas they would reject a row with unknown options.
+    The arguments' hash and the names of omitted arguments are encoded in the names of null headers. Older
+    daemons ignore those, but would reject unknown options.
     """
     task, encoded, notes = draft.new, draft.new.headers, []
     if draft.fingerprint and draft.fingerprint != fingerprint(payload):
@@ -234,7 +234,10 @@ def draft_of_row(row: OutboxRow) -> Draft:
 
 
 def with_new_receipt(options: str) -> str:
-    """Puts a new receipt name into an outbox row's JSON options, so that Redis sees the task as new."""
+    """Gives an outbox row's JSON options a new receipt name, so that the row can be sent again.
+
+    Under the old receipt, Redis would repeat its earlier answer.
+    """
     return orjson.dumps(orjson.loads(options) | {"receipt": new_id()}).decode()
 
 

@@ -29,9 +29,9 @@ from chronosd.client.outbox.table import TABLE
 _log = logging.getLogger("chronosd.client")
 
 _KEY: Final = "chronosd.outbox"
-"""The key in SQLAlchemy's ``info`` dicts.
+"""This module's key in SQLAlchemy's ``info`` dicts.
 
-A connection stores its `_Uncommitted` there, and a session the sends that wait for its transaction to end.
+A connection stores an `_Uncommitted` there. A session stores the functions to call after its transaction.
 """
 
 _table = table(TABLE, column("seq"), *map(column, OutboxRow._fields))

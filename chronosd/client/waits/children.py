@@ -58,8 +58,8 @@ _MIN_RETENTION_S: Final = 3600
 class Children:
     """Enqueues, reads and cancels the subtasks of one attempt.
 
-    In its methods, ``wait`` is the stored state of the step. It has no ``child`` until the child's id is
-    chosen, just before the child is enqueued.
+    In the methods, ``wait`` is the stored step that waits for a child. ``wait.child`` is empty until just
+    before the child is enqueued.
     """
 
     def __init__(self, core: Core, task: Task[Any], steps: Steps) -> None:
@@ -142,7 +142,7 @@ class Children:
     def _stop_descendants(self, child: Reading) -> Calls[bool]:
         """Cancels the running descendants of a cancelled child, and returns whether all have stopped.
 
-        A sleeping parent is archived at once, before its own children have stopped.
+        They can outlive the child, because a cancelled task that sleeps is archived at once.
         """
         ended, have_stopped = [] if self._core.is_recording else [child], True
         while ended:
@@ -167,10 +167,10 @@ class Children:
         )
 
     def _ended(self, name: str, child: Chain | Group, wait: Wait) -> Calls[tuple[Wait, Reading | None]]:
-        """Enqueues the child if necessary, and raises `Sleep`, which ends the attempt, while the child runs.
+        """Returns the updated wait and the state of a child that has ended. Enqueues the child if necessary.
 
-        Then returns the updated wait and a `Reading` of the child's workflow record; None if that record is
-        gone.
+        While the child runs, it raises `Sleep` instead, which ends the attempt. The state is None if the
+        child's workflow record is gone.
         """
         near, record = queues_of(child), None
         if wait.child:
@@ -193,9 +193,10 @@ class Children:
         return wait, reading
 
     def _refuse_to_resume(self, name: str) -> NoReturn:
-        """Archives a rerun task whose child was cancelled along with the task, and cannot be resumed.
+        """Archives a cancelled task that an operator has rerun, because the task cannot be resumed.
 
-        The task cannot go on: the child has not failed, and a new child would repeat finished work.
+        Its child was cancelled with it. That child has not failed, and a new child would repeat finished
+        work.
         """
         self._ledger.store_soon({Field.CANCEL: IN_WAIT.encode()})  # it still is a cancelled task
         refusal = SkipRetry(
@@ -245,7 +246,7 @@ class Children:
             raise
 
     def _ordered_keys(self) -> Calls[list[tuple[str, str]]]:
-        """Returns the ordered keys, as (queue, key), that the task and its ancestors hold while they wait."""
+        """Returns (queue, key) for each key of an ordered queue that the task or an ancestor blocks."""
         task, held = self._task, list[tuple[str, str]]()
         if is_recorded(task.id) and is_child(task.id):
             own = yield from request(self._core, self._waits.find_record(task.id, [task.queue]))

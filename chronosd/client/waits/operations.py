@@ -94,15 +94,18 @@ class Waits:
         return self._with_resends(send(read_signal(queue, task.id, name, is_last=is_last)))
 
     def read_next_signal(self, task: Task[Any], name: str, position: int) -> Procedure[SignalValue]:
-        """Reads the first of a signal's values at or after ``position``.
+        """Reads the first value at or after ``position`` in the list of values that a signal has received.
 
-        If there is none, the result has only the position of the next value to arrive.
+        If there is none, the result has only the next free position.
         """
         queue = self._namespace.queue(task.queue)
         return self._with_resends(send(read_next_signal(queue, task.id, name, position)))
 
     def drop_signal(self, task: Task[Any], name: str, value: bytes, position: int) -> Procedure[None]:
-        """Deletes value number ``position`` of those sent to a signal, if it equals ``value``. Idempotent."""
+        """Deletes the item at ``position`` in a signal's list of values, if it equals ``value``.
+
+        Idempotent.
+        """
         queue = self._namespace.queue(task.queue)
         return self._with_resends(send(drop_signal(queue, task.id, name, value, position)))
 
@@ -122,14 +125,17 @@ class Waits:
         return self._with_resends(find_record(self._namespace, any_id, near))
 
     def read_single_result(self, task: Task[Any], root: str) -> Procedure[bytes | None]:
-        """Reads the JSON result of a child that is one task in its parent's queue; None if not stored."""
+        """Reads the JSON result of the child with the id ``root``; None if it is not stored.
+
+        It works only for a single task in its parent's queue.
+        """
         return self._with_resends(send(read_single_result(self._namespace.queue(task.queue), root)))
 
     def read_child(self, record: Record) -> Procedure[Reading]:
         return self._with_resends(read_record(self._namespace, record, is_brief=True))
 
     def read_left_children(self, child: Reading) -> Procedure[list[str]]:
-        """Reads the ids of the grandchildren that the archived tasks of ``child`` were waiting for."""
+        """Reads the ids of the subtasks that archived tasks of the workflow ``child`` have left behind."""
         return self._with_resends(read_left_children(self._namespace, child))
 
     def read_result(self, child: Reading) -> Procedure[bytes | None]:

@@ -53,7 +53,10 @@ class _Option(NamedTuple):
 class _Event(NamedTuple):
     option: _Option
     at: float | None
-    """When the event happened, by the server's clock; None if an earlier version or chronos-go caused it."""
+    """When the child ended or the signal arrived, by the server's clock; None if that was not recorded.
+
+    chronos-go and version 0.4 do not record it.
+    """
     position: int = 0
     """For a signal, which of its values has arrived, counted from 1; 0 if the option is a child."""
 
@@ -193,9 +196,9 @@ class Race:
         return events, sleeps
 
     def _first_of(self, events: list[_Event], until: float) -> Calls[_Event | None]:
-        """Returns the earliest event that was not after ``until``, where 0 is no limit.
+        """Returns the earliest event; None if all came after the deadline ``until``, which is 0 for no limit.
 
-        Events whose time is unknown count as the latest. Returns None if there is no such event.
+        An event whose time is unknown is sorted last, but never counts as too late.
         """
         for event in sorted(events, key=lambda event: math.inf if event.at is None else event.at):
             if not until or not (yield from is_late(self._core, event.at, until)):
@@ -223,7 +226,10 @@ class Race:
         return b"[%b,%b]" % (name, raw)
 
     def _open(self) -> dict[str, Wait]:
-        """Returns the stored waits of all options of `Task.first`, even removed ones, keyed by hash field."""
+        """Returns the stored waits of the race's options, keyed by hash field.
+
+        It includes options that the handler's code no longer has.
+        """
         return {field: wait for field, wait in list(self._ledger.waits.items()) if wait.race == self._name}
 
     def _forget(self, fields: list[str]) -> Calls[None]:

@@ -32,7 +32,7 @@ Read = Callable[[bytes], Any]
 
 
 def time_left(wait: Wait) -> float:
-    """The seconds until a wait times out, but no more than a task can sleep."""
+    """The seconds until a wait times out, capped at `MAX_DELAY_S`, which is about a year."""
     return min(wait.until - time.time(), MAX_DELAY_S) if wait.until else MAX_DELAY_S
 
 
@@ -52,8 +52,7 @@ class Signals:
         """Polls for `Task.wait_for`: takes the signal's oldest unused value as the step's result.
 
         Raises `Sleep` while there is no value, and returns ``null`` after the timeout. A late value stays for
-        a later wait. But if ``wait_for`` has no ``signal=``, Redis rejects a late value unless it is
-        appended.
+        a later wait. If the signal has the step's name, Redis accepts a late value only with ``append=True``.
 
         Args:
             unbegun: the wait as the current call describes it.
@@ -90,10 +89,10 @@ class Signals:
                 return stored + SIGNAL_MARK
 
     def verify(self, name: str, stored: bytes) -> Calls[None]:
-        """Fails the task if a ``wait_for`` without ``signal=`` replays the result of another type of step.
+        """Fails the task if a replayed ``wait_for`` finds the result of another type of step.
 
-        A result passes if it ends with `SIGNAL_MARK`. Timeouts and the results of version 0.4 lack that
-        suffix, so a result also passes if the task's hash has a field for the signal.
+        The signal must have the step's name. Its results end with `SIGNAL_MARK`, except timeouts and those of
+        version 0.4, which are recognized by the signal's hash field.
         """
         is_given = self._ledger.store is None or self._core.is_recording  # a test has supplied the result
         if stored.endswith(SIGNAL_MARK) or is_given:

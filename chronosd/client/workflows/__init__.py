@@ -210,11 +210,9 @@ class Chain(Child):
         return [part.link() for part in self.tasks[1:] if any(tasks_of(part))]
 
     def first(self, chain_id: str) -> tuple[Message, WorkflowTask]:
-        """Returns the message and the `WorkflowTask` of the chain's first task.
+        """Returns the chain's first task as a message that carries the later links, and as it was added.
 
-        The message carries the chain's later links.
-
-        The chain must not begin with a group that has members.
+        The chain must begin with a task, or with an empty group, whose callback then comes first.
         """
         first = numbered(self)[0]
         assert isinstance(first, WorkflowTask)
@@ -423,7 +421,10 @@ def _refusal(option: Option) -> str:
 
 
 def _check_later_expiry(where: str, task: WorkflowTask) -> None:
-    """Rejects a workflow's later task that would expire within its delay, rounded up to whole seconds."""
+    """Rejects a task that would expire during its delay.
+
+    It is for a workflow's tasks after the first, whose delays are rounded up to seconds.
+    """
     delay_s = math.ceil(task.delay_ms / 1000)
     if task.flow and 0 < task.flow.expires_in_ms <= delay_s * 1000:
         raise InvalidTask(

@@ -75,7 +75,7 @@ def draft_chain(
 
 
 def chain_info(first: TaskInfo, chain: Chain) -> ChainInfo:
-    """Returns a chain's `ChainInfo`, from its enqueued first task: ``<chain>:0``, or ``<chain>:0:m0``."""
+    """Builds an enqueued chain's `ChainInfo` from its first task, which may be a group's first member."""
     chain_id = first.id.removesuffix(":m0").removesuffix(":0")
     last, last_id = numbered(chain)[-1], f"{chain_id}:{len(chain) - 1}"
     if isinstance(last, Group):
@@ -112,7 +112,10 @@ class GroupPlan:
         self.plan = _callback_plan(group, self.id) + later
         """The options of the callback and of later tasks; see :mod:`chronosd.broker.tasks.plan`."""
         self.beside: list[Command[Any]] = []
-        """On a cluster, commands that add the queues to the set of all queues, which no script can reach."""
+        """On a cluster, commands that add the workflow's queues to the set of all queues.
+
+        A script cannot, because that set may be on another node.
+        """
         if drafter.namespace.is_cluster:
             self.beside.append(register_queues(drafter.namespace, queues_of(chain or group)))
         self.has_callback = group.callback is not None
@@ -172,7 +175,7 @@ class GroupPlan:
         return new_group(self._home, self.id, self.members, self.record, self.plan) if self._home else []
 
     def accepted(self) -> GroupInfo:
-        """Marks the drafts as accepted once the group is stored, and returns its `GroupInfo`."""
+        """Records in each draft that Redis has stored the group, and returns the `GroupInfo`."""
         for draft in self.drafts:
             draft.reply = draft.state.label
         members = tuple(draft.accepted(draft.state.label) for draft in self.drafts[: self._size])
@@ -229,7 +232,7 @@ def _record(workflow: Chain | Group, parent: Parent | None) -> str:
 
 
 def _plan(part: WorkflowTask | Chain | Group, part_id: str) -> str:
-    """The lines of the plan for a part of a workflow."""
+    """Encodes the options of these tasks for the workflow's plan: one line for each task that needs one."""
     if isinstance(part, WorkflowTask):
         return plan_line(part_id, part.flow)
     if isinstance(part, Chain):
@@ -248,7 +251,7 @@ def _callback_plan(group: Group, group_id: str) -> str:
 
 
 def _with_plan(parts: Sequence[WorkflowTask | Chain | Group]) -> list[dict[str, Any]]:
-    """Returns these parts as chain links, with each task's planned options added, to measure their size."""
+    """Returns these tasks and groups as messages carry them, plus their options, for a size check."""
     links: list[dict[str, Any]] = []
     for part in parts:
         if isinstance(part, WorkflowTask):

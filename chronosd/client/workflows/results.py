@@ -27,10 +27,9 @@ class DerivedStatus:
 
     @classmethod
     def of(cls, any_id: str, reading: Reading) -> Self | None:
-        """Derives the status of a workflow or of one of its tasks from the workflow record.
+        """Derives the status of a workflow or of one of its tasks; None if Redis stores the task itself.
 
-        Returns None for a stored task, whose hash has its status. For a task, take ``reading`` from
-        ``record.up_to(any_id)``.
+        ``reading`` is the workflow's state in Redis. For a task, it must cover only ``record.up_to(any_id)``.
         """
         failure = reading.failure
         if any_id == reading.record.id:
@@ -56,7 +55,10 @@ class DerivedStatus:
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether `Client.result` should keep waiting, as it does for a task that a dead letter blocks."""
+        """Whether `Client.result` should keep waiting.
+
+        It also waits for the rerun of a failed predecessor.
+        """
         return self.state in (State.PENDING, State.ACTIVE)
 
     def why_no_result(self, hint: str = "") -> ChronosError:
