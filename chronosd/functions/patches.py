@@ -19,11 +19,11 @@ class Redirect(NamedTuple):
 
     patched: object
     options: Mapping[str, Any]
-    """The options given to ``using``. They apply if the test's mock calls the real ``enqueue``."""
+    """The options of ``f.using(...)``. They apply if a test's mock of ``f.enqueue`` calls the original."""
     task: Task[Any] | None
-    """The task that called ``enqueue``, if any.
+    """The task whose handler called ``enqueue``, if any.
 
-    A handler that the test runs within that call has another task, so its own calls are not affected.
+    If another task's handler runs inside that call, its enqueue calls must not get ``options``.
     """
 
 
@@ -31,9 +31,9 @@ _redirect: ContextVar[Redirect | None] = ContextVar("chronosd_redirect", default
 
 
 def patched_origin(origins: Sequence[object], method: str) -> object | None:
-    """Returns the first `Function` in ``origins`` on which a test has patched ``method``, if any.
+    """Finds the function whose mock should get a call such as ``f.using(...).enqueue()``, if any.
 
-    Returns None if the current call comes from that patch, which must not be called again.
+    ``origins`` are the functions that ``using`` has copied. A mock's own call gets None, to avoid recursion.
     """
     for origin in origins:
         if method in vars(origin):
@@ -43,7 +43,10 @@ def patched_origin(origins: Sequence[object], method: str) -> object | None:
 
 @contextmanager
 def redirected(origin: object, method: str, options: Mapping[str, Any]) -> Iterator[Callable[..., Any]]:
-    """Yields a test's patch of ``origin``'s method. If the patch calls the real method, ``options`` apply."""
+    """Yields a test's mock of a method of the function ``origin``, for a call on ``origin.using(**options)``.
+
+    If the mock calls the real method, the task still gets ``options``.
+    """
     token = _redirect.set(Redirect(origin, options, running_task.get()))
     try:
         yield vars(origin)[method]
@@ -52,7 +55,10 @@ def redirected(origin: object, method: str, options: Mapping[str, Any]) -> Itera
 
 
 def options_in_effect(function: object, own: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Returns ``own``, or the options of ``using`` if a test's mock has forwarded the current call."""
+    """Returns a function's enqueue options: normally ``own``.
+
+    If a test's mock passes on ``f.using(...).enqueue()``, they are the options of ``using``.
+    """
     redirect = _redirect.get() and _redirect_to(function)
     return own if redirect is None else redirect.options
 
