@@ -19,7 +19,7 @@ ONLY_ERRORS = math.inf
 
 
 class When(Enum):
-    """When alerts report a problem. The values are the manual's words."""
+    """How soon an alert is sent for a problem. The manual prints these values."""
 
     AT_ONCE = "at once"
     AFTER_WAIT = "after `wait`"
@@ -28,7 +28,7 @@ class When(Enum):
 
 
 class Family(Enum):
-    """A group of problems that can turn into each other, as when a queue with a backlog is paused."""
+    """A group of ``doctor``'s problems that can turn into each other, such as ``behind`` and ``paused``."""
 
     BACKLOG = auto()
     """Tasks are waiting to start. ``alerts.wait: false`` declares that such waiting is intended."""
@@ -44,14 +44,14 @@ class Harm(Enum):
     """The kind of harm that a problem does, by which ``doctor`` and the console sort problems."""
 
     BY_COUNT = auto()
-    """The problem ranks by the number of tasks that it affects.
+    """The more tasks the problem affects, the higher ``doctor`` lists it.
 
-    If it is only a warning, the tasks are merely delayed, and count for less.
+    A warning's tasks are only delayed, so they count for less than an error's.
     """
     STOPS_QUEUE = auto()
-    """As an error, the problem stops a whole queue or worker, so it ranks first at any task count."""
+    """The problem stops a whole queue or worker, so ``doctor`` lists such an error at the top."""
     NEEDS_OPERATOR = auto()
-    """The problem needs an operator's action, so even as a warning it weighs as much as an error."""
+    """Work stays undone until an operator acts, so ``doctor`` lists even a warning as high as an error."""
     STANDING = auto()
     """The warning describes a lasting condition. The console does not list it as urgent."""
 
@@ -70,16 +70,16 @@ class Code:
     """
     _: KW_ONLY
     reason: str = ""
-    """Why alerts never report this type of problem; for the manual."""
+    """For a problem with `When.NEVER`, the manual's explanation of why no alert is sent; otherwise empty."""
     min_count: float = 0
     """How many tasks a warning of this type must affect before alerts report it.
 
     Errors are reported whatever their count.
     """
     same_as: str = ""
-    """Another code that alerts treat as the same problem, as ``unserved`` counts as ``behind``.
+    """Another problem that alerts do not distinguish from this one.
 
-    A change between the two sends no alert.
+    For example, a change from ``unserved`` to ``behind`` sends no alert.
     """
     family: Family | None = None
     is_event: bool = False
@@ -93,7 +93,7 @@ class Code:
     quotes_errors: bool = False
     """Whether ``doctor``'s text for this problem may quote an error of the application.
 
-    The console then shows the text verbatim, as it does whenever a problem names a task or kind.
+    The console then does not treat its backticks as markup, as for any problem that names a task or kind.
     """
 
 

@@ -60,7 +60,7 @@ def doctor_with_old_keys(report: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def meaning_with_old_keys(meaning: Mapping[str, Any]) -> dict[str, Any]:
-    """Adds the old key ``at once`` to the explanation of the settings in ``chronosd check``'s JSON."""
+    """Adds the old key ``at once``, an alias of ``concurrency``, to ``meaning`` in ``check --json``."""
     return {**meaning, "at once": meaning["concurrency"]}
 
 

@@ -134,7 +134,10 @@ def decode(raw: bytes | str | None) -> Mapping[str, str]:
 
 
 def attach(context: str, encoded: str) -> str:
-    """Appends encoded headers to a trace context, which may be empty, as lua/parts/trace.lua expects them."""
+    """Joins a trace context and encoded headers into one string for lua/parts/trace.lua.
+
+    Either may be empty.
+    """
     return f"{context}\n{encoded}" if encoded else context
 
 

@@ -73,9 +73,9 @@ def lua_sources(*folder: str) -> dict[str, bytes]:
 
 
 class _Loader(SourceFileLoader):
-    """Loads a module from the source that ``import chronosd`` has read.
+    """Loads a module of chronosd from the copy of its source that was made at ``import chronosd``.
 
-    If the file still has that source, its cached bytecode is used.
+    If the file is unchanged, its cached bytecode is used.
     """
 
     def get_code(self, fullname: str | None) -> CodeType | None:
@@ -113,7 +113,7 @@ class _Finder:
 
 
 def serve_imports() -> None:
-    """Makes later imports use the source that ``import chronosd`` has read, also in forked children."""
+    """Makes chronosd's modules load as they were at ``import chronosd``, even after an upgrade or a fork."""
     # Remove the finder of an earlier import, if a program has dropped chronosd from sys.modules since.
     sys.meta_path[:] = [finder for finder in sys.meta_path if type(finder).__module__ != __name__]
     # Insert it after the import hooks of tracers and test runners, which may wrap the loader.

@@ -149,9 +149,9 @@ def _tracer_of(provider: Any) -> Any:
 def of_call(queue: str | None = None) -> str:
     """Returns the trace context to store with the tasks of an enqueue call.
 
-    If OpenTelemetry is tracing, that is the context of a span ``send <queue>``; otherwise it is `current`.
-    Within a method marked with `sends`, the span lasts until the method returns. Elsewhere it ends at once,
-    because the tasks are sent later, after a transaction has committed.
+    If OpenTelemetry is tracing, that is a new span ``send <queue>``, and otherwise the caller's context. The
+    span lasts until a ``@sends`` enqueue method returns. Without such a method it ends at once, because the
+    tasks are sent after a commit.
     """
     if "opentelemetry.trace" not in sys.modules:
         return _current.get()
@@ -165,7 +165,7 @@ def of_call(queue: str | None = None) -> str:
 def of_workflow() -> str:
     """Returns the trace context for the tasks of a new chain or group.
 
-    Within a method marked with `sends`, it uses that call's ``send`` span. Elsewhere it returns `current`.
+    That is the ``send`` span of the enqueue method in progress, if any, and otherwise the caller's context.
     """
     call = _sending.get()
     return call.trace(None) if call is not None and call.is_open else current()
@@ -216,7 +216,10 @@ class _Send:
         return self
 
     def trace(self, queue: str | None) -> str:
-        """Returns the trace context for the enqueued tasks. At first use, starts the span for ``queue``."""
+        """Returns the trace context for the enqueued tasks.
+
+        Only the first call starts a span: ``send <queue>``, or ``send`` without a queue.
+        """
         if self._trace is None:
             self._queue, self._trace = queue, current()
             if not is_unsampled(self._trace):

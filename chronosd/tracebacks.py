@@ -30,9 +30,9 @@ _FOLDABLE = re.compile(
     r"|\[(?P<omitted>\d{1,9}) calls? omitted\]$)|.+|^$",
     re.MULTILINE,
 )
-"""Matches a call, a note of omitted calls, or another line of a traceback.
+"""Matches a stack frame, a line such as ``[3 calls omitted]``, or another line of a traceback.
 
-Unlike `_PART`, it also accepts Python's own format, which has carets, and a margin in exception groups.
+Unlike `_PART`, it also accepts frames with carets, or with an exception group's margin.
 """
 _GAP_BYTES = len("  [9999 calls omitted]\n")
 _STANDARD_LIBRARY = (os.path.dirname(os.__file__) + os.sep, "<")  # also generated code, such as <string>
@@ -40,7 +40,7 @@ _OURS = os.path.dirname(os.path.abspath(__file__)) + os.sep
 
 
 class _Part(NamedTuple):
-    """A piece of a traceback: a call, a note of omitted calls, or another line."""
+    """A piece of a traceback: a stack frame, a line such as ``[3 calls omitted]``, or any other line."""
 
     text: str
     path: str
@@ -105,9 +105,9 @@ def fold_libraries(text: str) -> str:
 def _worth_showing(stacks: list[list[int]], library: dict[int, str]) -> set[int]:
     """Returns the indexes of the stack frames that `fold_libraries` keeps.
 
-    It keeps all frames of the application. An installed package may be the application's own code too, if the
-    application calls it directly, or if it begins the newest stack. Each stack keeps its last frame in each
-    such package.
+    It keeps the application's frames. Some installed packages may be the application's too: those that it
+    calls directly, and the outermost one of the last exception. Each stack keeps its last frame in each of
+    them.
     """
     called: set[str] = set()
     for stack in stacks:
