@@ -41,18 +41,18 @@ class AbandonedChildren:
         return bool(self._stops)
 
     def add(self, name: str, stop: Stop | None) -> None:
-        """Remembers the function ``stop``, which cancels the children of the cancelled wait ``name``.
+        """Registers ``stop``, a function that cancels the child tasks of the cancelled wait ``name``.
 
-        It runs at the handler's next step or wait.
+        The function is called when the handler begins its next step or wait.
         """
         if stop is not None:
             self._stops[name] = stop
 
     @contextmanager
     def watching(self, name: str, stop: Stop | None) -> Iterator[None]:
-        """Returns a context manager to put around an awaited wait.
+        """Returns a context manager that notices if the wait ``name`` is cancelled within its block.
 
-        If the wait is cancelled, the function ``stop`` is kept, to cancel the wait's children later.
+        In that case, the handler's next step or wait calls ``stop`` to cancel the wait's child tasks.
         """
         if stop is not None and (branch := asyncio.current_task()) is not None:
             self._waiting[name] = branch, branch.cancelling()
@@ -65,12 +65,12 @@ class AbandonedChildren:
             self._waiting.pop(name, None)
 
     async def has_any(self) -> bool:
-        """Whether any cancelled wait may still have running children.
+        """Whether any cancelled wait may still have running child tasks.
 
-        If the calling asyncio task is being cancelled, this first lets that cancellation reach the waits in
-        other branches.
+        This includes the waits that are being cancelled right now.
         """
         own = asyncio.current_task()
+        # Other branches may be cancelled together with this one, as in a `TaskGroup`. Give them time.
         for _ in range(_LOOP_ITERATIONS if self._waiting and own is not None and own.cancelling() else 0):
             await asyncio.sleep(0)
         while self._is_any_ending(own):  # noqa: ASYNC110 - a cancelled wait first enqueues its child
@@ -95,10 +95,11 @@ class AbandonedChildren:
         return Sleep(sleeps[0].name, sleeps[0].delay_s, sleeps[0].wait, sleeps[1:]) if sleeps else None
 
     async def stop_async(self) -> Sleep | None:
-        """Cancels the children of all cancelled waits, for an async handler.
+        """Cancels the child tasks of all cancelled waits, for an async handler.
 
-        Returns a `Sleep` that lasts until a child ends, or None if all have stopped. Only one branch does
-        this at a time, to avoid duplicate Redis commands.
+        Returns None once all children have stopped. Until then, returns the `Sleep` with which the caller
+        waits for them.
         """
+        # One branch at a time, to avoid duplicate Redis commands.
         async with self._locks[asyncio.get_running_loop()]:
             return await drive_async(self.stop())

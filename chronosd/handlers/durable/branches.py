@@ -85,12 +85,11 @@ class Snapshot:
     def cut_off(self) -> list[Branch]:
         """Returns the unparked branches whose work might be lost if the task went to sleep now.
 
-        These are the branches that the handler awaits, and that are busy or wait for an event or a queue. A
-        branch also counts if it needs a lock that no parked branch holds. A background heartbeat does not
-        count.
+        For example, the handler may await a branch that is still doing I/O.
         """
         needed = set(self._with_joined(self._roots or [*self._leading]))
         unheld = [branch for branch, found in self._queued.items() if id(found) not in self._held]
+        # A branch that the handler does not await, such as a heartbeat, counts only if it waits for a lock.
         return [
             branch for branch in {*unheld, *self.busy()} if branch in needed or self.waits_for_lock(branch)
         ]
@@ -134,10 +133,9 @@ class Snapshot:
 
     @cached_property
     def _known(self) -> set[int]:
-        """The `id` of each object that the handler's code holds in a local variable.
+        """The `id` of each object that seems to belong to the handler, because a local variable holds it.
 
-        This covers the handler's branch, the parked branches, and the branches that await them. The first
-        `_MAX_MEMBERS` items of a list, tuple, set or dict count too.
+        Up to `_MAX_MEMBERS` members of each collection count too.
         """
         collections = (value for value in self._variables if type(value) in (list, tuple, set, dict))
         members = (
@@ -163,13 +161,12 @@ class Snapshot:
         return [timeout for frame in waits if (timeout := frame.f_locals.get("timeout")) is not None]
 
     def owned(self) -> list[Branch]:
-        """Returns the branches that must end with the handler, as opposed to a library's asyncio tasks.
+        """Returns the branches that belong to the handler, and must therefore end with it.
 
-        These include the parked branches, the branches that await them or are in the handler's local
-        variables, and all that any of these awaits. A branch in a list or dict must also be idle, because
-        libraries keep their own asyncio tasks in such collections.
+        The background asyncio tasks of libraries are left out.
         """
         named = {*map(id, self._variables)}
+        # Libraries keep their own asyncio tasks in lists and dicts, so being in one is not enough.
         held = [
             branch
             for branch in self._joined
@@ -224,8 +221,8 @@ def errors_in(branch: Branch) -> list[BaseException]:
 def gather_of(branch: Branch) -> object | None:
     """Returns an object that identifies the ``asyncio.gather`` call that receives a branch's result.
 
-    The branch must be a bare step or wait, as in ``gather(task.step(...), ...)``, and nothing else may await
-    it. Otherwise the result is None.
+    Returns None unless the branch was created for a single step or wait, as by
+    ``gather(task.step(...), ...)``, and only that ``gather`` awaits it.
     """
     callbacks = getattr(branch, "_callbacks", None) or []
     frame = getattr(_coroutine(branch), "cr_frame", None)
@@ -336,7 +333,7 @@ def _reporting_to(queue: object) -> list[Branch]:
 
 
 def _held_by_callbacks(future: asyncio.Future[Any], name: str) -> Iterator[object]:
-    """Yields the closure variables of each done callback whose ``__qualname__`` is ``name``."""
+    """Yields the objects in the closure of a future's callback, which is found by its ``__qualname__``."""
     for callback, _ in getattr(future, "_callbacks", None) or ():
         if getattr(callback, "__qualname__", "") == name:
             yield from gc.get_referents(*callback.__closure__ or ())

@@ -69,25 +69,24 @@ class CleanUp:
         self.is_replaying = bool(asleep) and not self.is_cancelled
         """Whether the attempt is still replaying, and has begun no new work since the task's last sleep."""
         self.is_needed = False
-        """Whether the handler seems to have a clean-up, as when it calls a step in a frozen attempt."""
+        """Whether the handler seems to have a clean-up, such as a step in a ``finally`` block."""
         self._was_needed = bool(asleep.get("cleans_up"))
         self._refused: dict[str, bool] = {}
-        """The steps and waits that the handler has tried to begin in the frozen attempt, keyed by name.
+        """The steps and waits that were refused because the attempt is frozen, keyed by name.
 
-        A value is True if the handler was then handling a `Sleep` or a cancellation, as in a ``finally``
-        block.
+        A value is True if a sleep or a cancellation was unwinding the handler at that call.
         """
         self._expected: dict[str, bool] = dict(asleep.get("refused", ()))
         """The steps and waits that the clean-up is expected to call, keyed by name.
 
-        An earlier attempt has tried to begin them after it was frozen. A value is True if that happened in an
-        ``except`` or ``finally`` block, and not in ordinary code.
+        These are the calls that an earlier attempt refused as it ended. A value is True for a call in an
+        ``except`` or ``finally`` block.
         """
         self._called: set[str] = set()
         self._has_skipped_wait = False
-        """Whether the replay of a cancelled task has reached its clean-up without getting the cancellation.
+        """Whether a cancelled task's replay has skipped the wait that was to raise the cancellation.
 
-        An unfinished wait normally raises the cancellation, but a polling loop may now end without waiting.
+        For example, a polling loop may succeed at once, and go straight on to the ``finally`` block.
         """
         self._has_begun = "at" in cancelled
         """Whether this attempt or an earlier one has begun a step or wait of the clean-up."""
@@ -102,8 +101,7 @@ class CleanUp:
         self._open = set(() if is_stale else asleep.get("at", ())) | self._stored_cancelled_calls
         """The names of the steps and waits at which an earlier attempt slept or was interrupted.
 
-        The replay of a cancelled task raises the cancellation there. A stored result does not prevent that,
-        because ``task.sleep`` stores its result when it begins.
+        If the task is cancelled, these calls raise the cancellation, even if they have a stored result.
         """
         self._cancelled_calls: set[str] = set()
         """The names of the steps and waits that have raised an exception because the task was cancelled."""
@@ -111,12 +109,12 @@ class CleanUp:
         self._stopped_in: set[str] = set()
         """The names of the steps and waits in which the worker has interrupted the handler."""
         self._stopped_around: set[str] = set()
-        """The names of the steps that were running a nested step or wait when the handler was interrupted."""
+        """The names of the outer steps that enclose an interrupted step or wait."""
         self.branches: Collection[Branch] = ()
         """The branches of an async handler that have received the task's cancellation."""
         self._is_winding_up = False
         self.is_named = False
-        """Whether the handler's code mentions ``CancelledError`` or ``Interrupted``: a sign of a clean-up."""
+        """Whether the handler seems to catch cancellations, because it mentions e.g. ``CancelledError``."""
         self._was_named = bool(asleep.get("named"))
         self._failed = set(asleep.get("failed", ()))
         """The names of the steps whose errors ended the previous attempt."""
@@ -147,7 +145,10 @@ class CleanUp:
                 self._called_in_clean_up.add(name)
 
     def note_code_around_wait(self, code: Iterable[FrameType | FunctionType]) -> None:
-        """Marks the task as having a clean-up if the code around a wait mentions ``CancelledError``, etc."""
+        """Assumes that the task has a clean-up if any of these functions seems to catch cancellations.
+
+        ``code`` has the functions that enclose a wait, such as the handler and its context managers.
+        """
         if names_cancellation(code):
             self.is_needed = self.is_named = True
 
@@ -162,25 +163,25 @@ class CleanUp:
         return not has_ended and (name not in self._around or not (self.is_due or self.is_replaying))
 
     def wind_up(self, branches: Collection[Branch]) -> None:
-        """Lets these asyncio tasks run the steps of their ``except`` and ``finally`` blocks, but no others.
+        """Restricts ``branches`` to their clean-up, so that they begin no new work.
 
-        They have outlived a handler that has raised after a timeout or the task's cancellation.
+        Call this if the handler has ended after a timeout or a cancellation, but has left branches running.
         """
         self._is_winding_up, self.branches = True, self.branches or branches
 
     def may_stop(self, *, is_wait: bool) -> bool:
-        """Whether an awaited step or wait might have to raise the task's cancellation instead of running.
+        """Whether an async step or wait might have to raise the task's cancellation.
 
-        This is only a first check: `stops` decides. A handler that swallows a cancellation in the middle of
-        its work may go on with steps, but not with waits.
+        This is only a first check. `stops` makes the decision.
         """
+        # A running handler that swallows its cancellation may go on with steps, but not with waits.
         return self._is_winding_up or (self.is_cancelled and (is_wait or not self.is_in_place))
 
     def stops(self, name: str, branch: Branch | None) -> bool:
-        """Whether an unfinished step or wait of a cancelled task must raise the cancellation.
+        """Decides whether an unfinished step or wait of a cancelled task raises the cancellation.
 
-        If so, its name is remembered as a point at which the task was cancelled. The steps and waits of the
-        clean-up run normally.
+        It does, unless it belongs to the clean-up. Such a decision is recorded, so that later attempts are
+        cancelled at the same call.
 
         Args:
             branch: the branch that calls the step or wait; None in a thread.
@@ -215,10 +216,10 @@ class CleanUp:
         return self.is_cancelled and (name in self._cancelled_calls or name in self._around)
 
     def begin_step(self) -> dict[str, bytes]:
-        """Returns the note to store before a step or wait of the clean-up; empty if none is needed.
+        """Returns the note that the task's clean-up has begun; empty if no new note is needed.
 
-        The note lists the steps and waits that have raised the cancellation. It also keeps a rerun from
-        continuing the task's work, which the clean-up may undo.
+        Store it before each step or wait. The clean-up may undo earlier steps, so ``chronosd task run`` does
+        not resume the work of a task that has this note.
         """
         if not (self.is_cancelled or self.is_in_place):
             return {}
@@ -229,10 +230,10 @@ class CleanUp:
         return {CANCELLED_NOTE: _encoded({"at": sorted(self._stored_cancelled_calls)})}
 
     def begin_step_after_timeout(self) -> dict[str, bytes]:
-        """Returns the note to store before a step or wait that runs after the final attempt has timed out.
+        """Returns the note that a timed-out handler is cleaning up; empty if no new note is needed.
 
-        Such a step may undo earlier work, so the note makes ``chronosd task run-all`` skip the dead letter.
-        The result is empty if no note is needed.
+        Store it before each step or wait, if no retry will follow the timeout. The clean-up may undo earlier
+        steps, so ``chronosd task run-all`` skips a task that has this note.
         """
         if not self.is_named or self.is_cancelled or self._has_noted_timeout:
             return {}
@@ -240,10 +241,9 @@ class CleanUp:
         return {COMPENSATED_NOTE: FORGOTTEN}
 
     def note_running(self, name: str) -> bool:
-        """Records that a step's function is about to run, in a handler that may have a clean-up.
+        """Records that a step's function is about to run, in a handler that seems to have a clean-up.
 
-        Returns True if the caller must first store `work_note`, so that the task can clean up even if its
-        worker is killed during the step.
+        Returns whether the caller must first note in Redis that the task has a clean-up (see `work_note`).
         """
         if self.is_cancelled or self.is_in_place:
             return False
@@ -253,8 +253,8 @@ class CleanUp:
     def end_running(self, name: str) -> bool:
         """Records that a step's function has ended.
 
-        Returns True if the caller must store `work_note` again, because the note that covered this step is
-        outdated.
+        Returns whether the caller must update the note in Redis that the task has a clean-up (see
+        `work_note`).
         """
         if name not in self._running:
             return False
@@ -269,10 +269,9 @@ class CleanUp:
         return _note_of_clean_up((), ()) if self._running else {ASLEEP_NOTE: FORGOTTEN}
 
     def note_failure_after_stop(self) -> None:
-        """Records that a step has raised its own error after the worker interrupted the attempt.
+        """Records that a step has failed with an error of its own after the attempt was interrupted.
 
-        The error may bypass the handler's ``except CancelledError`` block. The task therefore counts as
-        having a clean-up, which a later attempt can run.
+        The handler gets that error instead of the interruption, so it may miss its clean-up.
         """
         self._has_failed_after_stop = True
 
@@ -295,13 +294,12 @@ class CleanUp:
         self._stopped_around.update(around)
 
     def begin_in_place(self) -> dict[str, bytes]:
-        """Begins the clean-up in the current attempt, after the task was cancelled in the middle of its work.
+        """Lets the handler of a task that was cancelled while running clean up in the same attempt.
 
-        Returns notes that name the interrupted steps, so that a later attempt can replay up to them and
-        continue the clean-up. There are no notes after a cancellation between steps, because a replay could
-        not stop at that point.
+        Returns the notes to store, which let another attempt continue the clean-up if necessary.
         """
         self.is_in_place, self._expected, self._open = True, {}, set()
+        # After a cancellation between steps, a replay could not stop at the same point.
         if not self._stopped_in:
             return {}
         self.is_cancelled = True
@@ -309,9 +307,8 @@ class CleanUp:
         return _note_of_clean_up(self._cancelled_calls, self._around) | {CANCELLED_NOTE: FORGOTTEN}
 
     def missed_calls(self) -> list[str]:
-        """Returns the steps and waits that seem to belong to the clean-up, but have not run.
+        """Returns the names of the steps and waits that the clean-up should have called, but has not.
 
-        Most are known because an earlier attempt reached them in a ``finally`` block as it went to sleep.
         Call this after the handler has ended.
         """
         made = self._called - self._cancelled_calls
@@ -320,13 +317,14 @@ class CleanUp:
         return [name for name in (*names, *sorted(stopped)) if name not in made]
 
     def call_cancelled_early(self, waits: Mapping[str, Wait]) -> str:
-        """Returns a step or wait that has raised a task's cancellation too early in the replay; else empty.
+        """Returns the name of a step or wait at which a sleeping task was cancelled too early, or ``""``.
 
-        The cancellation is meant for the ``waits`` in which the task slept, but any step without a result
-        raises it. If a deployment adds a step before the ``try`` block, the clean-up is therefore skipped.
-        This is detected only if the handler mentions ``CancelledError`` or ``Interrupted``. Call this after
-        the handler has ended.
+        Suppose that a deployment adds a step before the ``try`` block in which the task sleeps. The replay
+        cancels the handler at that new step, and so misses the clean-up.
+
+        Call this after the handler has ended. ``waits`` has the task's stored waits.
         """
+        # This is detected only in a handler that mentions a class such as `CancelledError`.
         if not (self.is_named or self._was_named):
             return ""
         awaited = self._open.union(
@@ -337,10 +335,10 @@ class CleanUp:
         return self._cancelled_call_before(awaited)
 
     def call_cancelled_before_failure(self) -> str:
-        """Returns a step that has raised a task's cancellation too early in the replay; empty if none.
+        """Returns the name of a step at which a failed task was cancelled too early, or ``""``.
 
-        This is for a task that was cancelled before its retry. Its replay should get as far as the step that
-        had failed.
+        If a task is cancelled while it awaits a retry, its handler is replayed to clean up. The replay should
+        get as far as the step that had failed, and cancel the handler there.
         """
         return self._cancelled_call_before(self._failed)
 
@@ -351,15 +349,15 @@ class CleanUp:
 
     @property
     def was_skipped(self) -> bool:
-        """Whether a cancelled task's handler has ended without getting the cancellation or cleaning up."""
+        """Whether a cancelled task's handler has ended before it reached the point of its cancellation."""
         return not (self.is_in_place or self._cancelled_calls or self._has_skipped_wait)
 
     def sleep_note(self, timer: str, around: Iterable[str]) -> dict[str, bytes]:
         """Returns the note to store when a task goes to sleep, which tells whether it has a clean-up.
 
         Args:
-            timer: the name of the ``task.sleep`` that is already stored as finished, if any.
-            around: the names of the steps within whose functions the task waits.
+            timer: the name of the ``task.sleep`` that ends the attempt, if its result is stored in advance.
+            around: the names of the outer steps that enclose the task's waits.
         """
         if self.is_cancelled:
             return {}
@@ -380,10 +378,10 @@ class CleanUp:
             self._interrupted = {"at": sorted(at), "around": sorted(around)}
 
     def postpone(self) -> None:
-        """Records where the worker has interrupted the attempt, now that a later step or wait is refused.
+        """Records the steps in which the worker has interrupted the handler, for a later clean-up.
 
-        The refused step may be part of a clean-up. If the task is cancelled before it does new work, a replay
-        can then clean up from that point.
+        Call this if the task is to continue in another attempt. Should the task be cancelled first, its
+        clean-up begins at those steps.
         """
         if self.is_replaying:
             self.interrupt((), ())
@@ -391,9 +389,9 @@ class CleanUp:
             self.interrupt(self._stopped_in - self._stopped_around, self._stopped_around)
 
     def note_postponement(self, around: Iterable[str], *, is_in_wait: bool) -> None:
-        """Records that chronosd ends the attempt early to run the task again, as when Redis fails.
+        """Records the point at which chronosd postpones the task, as when Redis fails.
 
-        If the task is cancelled in the meantime, a replay can then clean up from this point.
+        Should the task be cancelled before its next attempt, its clean-up begins at this point.
 
         Args:
             around: the names of the outer steps at this point.
@@ -411,16 +409,17 @@ class CleanUp:
         return self._was_needed if self.is_replaying else self._interrupted is not None and self.is_needed
 
     def end(self) -> dict[str, bytes]:
-        """Returns the note to store after the handler has raised; empty if nothing is to be stored.
+        """Returns the hash fields to store after the handler has raised, if any.
 
-        After an interruption, the note names the interrupted steps and waits, and tells whether the task has
-        a clean-up. Otherwise, if steps were left running, an empty note overwrites their `work_note`.
+        If the attempt was interrupted, they say at which steps and waits, and whether the task has a
+        clean-up.
         """
         was_running, self._running = bool(self._running), set()
         if self._has_failed_after_stop and not self.is_in_place:
             self.interrupt((), ())
             self.is_needed = True
         if self._interrupted is None:
+            # Erase the note that was stored when the unfinished steps began.
             return self.work_note() if was_running and not self.is_cancelled else {}
         refused = [*(self._expected if self.is_replaying else self._refused).items()]
         note = {"cleans_up": self.is_owed, **self._interrupted, "refused": refused}
@@ -428,10 +427,10 @@ class CleanUp:
         return {ASLEEP_NOTE: _encoded(note)}
 
     def failure_note(self, steps: Iterable[str], frames: Iterable[FrameType]) -> dict[str, bytes]:
-        """Returns a note that the task has a clean-up, after its attempt has failed in ``steps``.
+        """Returns the note to store after an attempt has failed with the errors of ``steps``, if any.
 
-        ``frames`` is the handler's code around those steps. Unless that code mentions ``CancelledError`` or
-        ``Interrupted``, no clean-up is known, and the result is empty.
+        The note lets the task clean up if it is cancelled before its retry. It is stored only if the
+        handler's ``frames`` mention a class such as ``CancelledError``.
         """
         if self.is_cancelled or (self.is_replaying and self._was_needed) or not names_cancellation(frames):
             return {}
@@ -439,15 +438,13 @@ class CleanUp:
 
 
 class WatchedSleep(Sleep):
-    """A `Sleep` exception that detects a clean-up in the ``@contextmanager`` functions around a wait.
-
-    Such a generator is not on the wait's stack, but appears in the traceback. contextlib then removes it by
-    assigning ``__traceback__``, so that assignment triggers the search.
-    """
+    """A `Sleep` exception that looks for a clean-up in each ``@contextmanager`` generator that it unwinds."""
 
     clean_up: CleanUp | None = None
 
     def __setattr__(self, name: str, value: object) -> None:
+        # Such a generator is not on the wait's stack. It appears only in the traceback, until contextlib
+        # removes it by assigning `__traceback__`.
         if name == "__traceback__" and self.clean_up is not None:
             self.clean_up.note_code_around_wait(frame for frame, _ in walk_tb(self.__traceback__))
         super().__setattr__(name, value)
@@ -461,14 +458,14 @@ def has_clean_up(stored: Mapping[str, bytes]) -> bool:
 def names_cancellation(code: Iterable[FrameType | FunctionType]) -> bool:
     """Whether the code of these frames or functions mentions a class such as ``CancelledError``.
 
-    This is how chronosd detects a clean-up in ``except CancelledError``. A sleep reveals the steps in
-    ``finally`` by entering that block, but may skip an ``except`` block. The code of chronosd, asyncio and
-    anyio is ignored.
+    Such code probably has a clean-up in an ``except`` block. chronosd cannot observe that block, because a
+    task that goes to sleep usually does not enter it.
     """
     sources = (
         (part.f_code, part.f_globals) if isinstance(part, FrameType) else (part.__code__, part.__globals__)
         for part in code
     )
+    # The code of chronosd, asyncio and anyio does not count.
     return any(
         not _CANCELLATIONS.isdisjoint(compiled.co_names)
         for compiled, module in sources

@@ -48,8 +48,8 @@ _JSON_SCALARS = frozenset((str, int, float, bool, type(None)))
 def cursor_fields(value: Any, max_bytes: int, *, had_types: bool = False) -> dict[str, bytes]:
     """Encodes a value of ``task.cursor`` as hash fields. Raises InvalidTask or PayloadTooLarge.
 
-    Types that JSON lacks, such as dates, go into a second field. ``had_types`` tells whether that field
-    exists.
+    One field holds the JSON, and a second field lists any types that JSON lacks, such as dates. Pass
+    ``had_types`` if an earlier cursor has left that second field, so that it is overwritten.
     """
     fields = {Field.CURSOR: encode_json(value, "cursor", max_bytes)}
     if had_types:

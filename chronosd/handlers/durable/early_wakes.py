@@ -31,7 +31,7 @@ _FIELD: Final = note_field("sleep")
 
 
 class EarlyWakes:
-    """Wakes a sleeping task at growing intervals, if its sleep may have cut off another branch or thread.
+    """Wakes a sleeping task early, in case another branch or thread had more to do.
 
     Args:
         stored: all hash fields that earlier attempts have stored.
@@ -42,40 +42,40 @@ class EarlyWakes:
         self._note = orjson.loads(stored[_FIELD]) if _FIELD in stored else {}
         self._results = results
         self.awake_until = 0.0
-        """The monotonic time at which half of the attempt's timeout has passed.
+        """The monotonic time after which a sync wait no longer gives other threads time to finish.
 
-        Until then, a wait in a thread may block, to let other threads continue. The value is 0 in tests
-        without a worker, which never wake a task early: no time passes there, and no other task releases a
-        lock.
+        This is halfway through the attempt's timeout. It is 0 in tests that run without a worker.
         """
 
     @property
     def _count(self) -> int:
-        """How many times in a row the task has woken before its wait was over, without a new step result."""
+        """The number of the task's early wakes since its last new step result."""
         return int(self._note["wakes"]) if self._note.get("results") == len(self._results) else 0
 
     @property
     def awake_s(self) -> float:
-        """How long a wait lets the handler's blocked branches or threads try to continue, in seconds.
+        """How long to keep the attempt running for blocked branches or threads before it sleeps, in seconds.
 
-        The time grows whenever the task wakes before its wait is over, and stores no new result.
+        This is 0 at first, and 1, 3, 7 s and so on after each wake that has brought no new result.
         """
         return 2.0**self._count - 1
 
     def shortened(self, sleep: Sleeping, wait: Wait | None) -> tuple[Sleeping, dict[str, bytes]]:
-        """Shortens a sleep to 1, 4, 16 s and so on, so that branches that it has cut off soon run again.
+        """Shortens a sleep, so that the handler's unfinished branches or threads soon get another chance.
 
-        Returns the sleep, and the hash fields to store. Any wake ends an ordinary ``task.sleep``, so a
-        shortened one is stored as an unfinished wait. Its name is noted for lua/parts/skip_timer.lua.
+        Returns the sleep, and the hash fields to store.
 
         Args:
-            wait: the state of the unfinished wait; None leaves the sleep unchanged.
+            wait: the state of the wait at which the task sleeps. Pass None if no early wake is needed.
         """
         delay_s = 4.0**self._count
+        # Tests without a worker need no early wakes: no time passes, and no other task releases a lock.
         if wait is None or not self.awake_until or sleep.delay_s <= delay_s:
             kept = {key: value for key, value in self._note.items() if key != "timer"}
             return sleep, {} if kept == self._note else {_FIELD: orjson.dumps(kept) + b"\n"}
         note: dict[str, object] = {"wakes": self._count + 1, "results": len(self._results)}
+        # Any wake would end an ordinary `task.sleep`, so a shortened one is stored as an unfinished wait.
+        # lua/parts/skip_timer.lua needs its name.
         if sleep.wait is None:
             note["timer"] = sleep.name
         return replace(sleep, delay_s=delay_s, wait=wait), {_FIELD: orjson.dumps(note) + b"\n"}

@@ -136,16 +136,17 @@ def _end_clean_up(ledger: Ledger, error: BaseException) -> Outcome:
 
 
 def _end_failed(ledger: Ledger, error: BaseException) -> Outcome | None:
-    """Forgets the step errors that may have caused a failure, so that the retry calls those steps again.
+    """Erases the step errors that may have failed the attempt, so that the retry repeats those steps.
 
-    Returns the outcome only if the handler has run other steps in response to such an error. Those may have
-    undone earlier work, so after `SkipRetry`, the outcome excludes the task from bulk reruns.
+    Returns the attempt's outcome, or None if the caller is to derive it from ``error``.
     """
     forgotten = ledger.errors.forget(error)
     ledger.store_soon(forgotten)
     if ledger.clean_up.is_cancelled or not ledger.errors.repeats_acted_on(error, forgotten):
         return None
     outcome = from_exception(error)
+    # The handler has answered a step's error with other steps, which may have undone earlier work. Bulk
+    # reruns must therefore skip the dead letter.
     if isinstance(outcome, Rejected):
         return replace(outcome, fields={**outcome.fields, COMPENSATED_NOTE: FORGOTTEN})
     return outcome

@@ -72,9 +72,9 @@ class _Encoder:
         short_body = _MAX_SHORT_BODY if with_details else _MAX_PLACEHOLDER_TEXT
         self._longest_body = _ROOM_FOR_TEXT if with_bodies else short_body
         self._dicts = (dict, OrderedDict) if with_bodies else (dict,)
-        """The mapping types whose items are stored, if an error has such an attribute.
+        """The mapping types that are encoded with all their items, instead of as placeholders.
 
-        OrderedDict is for HTTP errors, because Stripe's library decodes a response's body into one.
+        OrderedDict is included for Stripe's library, which decodes the body of an HTTP response into one.
         """
         self._hidden: set[str | bytes] = set()
         """The strings from secret attributes, which must not be stored anywhere else either.
@@ -184,9 +184,9 @@ def _placeholder(value: Any, attributes: dict[str, Any]) -> list[Any]:
 
 
 def _strings(parameters: Any, levels: int = 2) -> Iterator[str | bytes]:
-    """Yields the strings in the value of an error's secret attribute, up to ``levels`` collections deep.
+    """Yields the strings and bytes in a value, looking into at most ``levels`` nested collections.
 
-    The value is an API key, or the parameters of an SQL statement.
+    The value is an API key or the parameters of an SQL statement, whose strings must not be stored.
     """
     if type(parameters) in (str, bytes):
         yield parameters

@@ -197,9 +197,9 @@ class Ledger:
         return note_field(f"orphan {child}") in self._notes
 
     def turn(self, call: Call) -> Turn:
-        """Returns the `Turn` of an async step or wait, which orders its outcome among concurrent ones.
+        """Registers an async step or wait, so that its outcome keeps its order among concurrent calls.
 
-        Use it as a context manager, which gives up the position on exit.
+        Run the call inside the returned context manager.
         """
         past = self.errors.past(call)
         if past != "cancelled" and self._has_ended(call.name):
@@ -245,18 +245,18 @@ class Ledger:
     def reach(self, call: Call, work: Work) -> bool:
         """Returns whether a step or wait that is beginning has new work to do, and is not merely replayed.
 
-        An outer step counts as replayed while it only leads back to a nested wait. The answer and the current
-        branch are also noted in ``work``, the record of the running step or wait.
+        This also updates ``work``, the record of the running call.
         """
+        # An outer step counts as replayed while its function runs again only to reach a nested wait.
         is_unfinished = self.clean_up.is_unfinished(call.name, self._has_ended(call.name))
         work.is_unfinished = is_unfinished and not self.stopped_by
         work.branch = asyncio.current_task() if self.is_async() else None
         return is_unfinished
 
     def stop_if_cancelled(self, call: Call) -> None:
-        """Raises the task's cancellation, if any, in a sync step or wait, or a sleep without ``await``.
+        """If the task is cancelled, raises the cancellation at once in a step or wait without ``await``.
 
-        Does nothing if the step or wait belongs to the clean-up.
+        A call that belongs to the clean-up continues instead.
         """
         clean_up, branch = self.clean_up, asyncio.current_task() if self.is_async() else None
         self._begin_clean_up_in_place(branch)
@@ -268,16 +268,16 @@ class Ledger:
             raise (asyncio.CancelledError if self.is_async() else Interrupted)("request")
 
     async def park_if_cancelled(self, call: Call, work: Work) -> None:
-        """Raises the task's cancellation, if any, in the async step or wait ``call``.
+        """If the task is cancelled, raises ``CancelledError`` in the async step or wait ``call``.
 
-        The branch is first parked, so that all branches get the cancellation together. Does nothing if the
-        step or wait belongs to the clean-up.
+        A call that belongs to the clean-up continues instead.
         """
         clean_up = self.clean_up
         self._begin_clean_up_in_place(work.branch)
         if not clean_up.may_stop(is_wait=work.is_wait):
             return
         if clean_up.stops(call.name, work.branch):
+            # Wait for the other branches, so that all get the cancellation together.
             while clean_up.is_due:
                 await self.suspension.park(work, Sleep(call.name, 0.0, Wait(is_timer=True)))
             self.suspension.expect_clean_up(work.branch)
@@ -285,9 +285,10 @@ class Ledger:
         self.suspension.begin_clean_up()
 
     def _begin_clean_up_in_place(self, branch: Branch | None) -> None:
-        """Begins the clean-up in the current attempt, if the task was cancelled in the middle of its work.
+        """Switches the attempt to its clean-up, if the task has been cancelled during this attempt.
 
-        This takes effect at the first step or wait of its ``except`` or ``finally`` block.
+        Does nothing unless the handler is handling the cancellation, as in a ``finally`` block. ``branch`` is
+        the current branch; None in a thread.
         """
         clean_up, store = self.clean_up, self.store
         if store is None or store.stopped_by != "request" or clean_up.is_cancelled or clean_up.is_in_place:
@@ -349,16 +350,13 @@ class Ledger:
         return self.suspension.work(call.field)
 
     async def begin_async(self, call: Call) -> None:
-        """Begins an async step or wait, or raises if the attempt must not continue.
-
-        If the handler cancelled this step or wait in an earlier attempt, as with ``asyncio.timeout``, the
-        replay must take the same path. This method then waits for the cancellation to recur, and returns with
-        a warning if it does not.
-        """
+        """Begins an async step or wait, or raises if the attempt has to end, as when it is frozen."""
         self.suspension.refuse_if_stopped(call.name)
         self.suspension.check()
         if self.unawaited.sleeps and (sleep := await self.unawaited.own_sleep()):
             self.suspension.suspend(sleep)
+        # If the handler cancelled this call in an earlier attempt, as with `asyncio.timeout`, the replay must
+        # take the same path. So wait for a limited time to be cancelled again.
         if (after_s := self.errors.cancelled_after(call)) is not None:
             # The cancellation is delayed by the time that the replay spends waiting for late branches.
             until = time.monotonic() + after_s + GRACE_S - self.order.waited_s
@@ -384,30 +382,31 @@ class Ledger:
             self.store_soon({call.field: raw} if raw else {})
 
     def end_running(self, name: str) -> bool:
-        """Records that a step has ended, and removes its protection against a kill of the worker.
+        """Records that a step's function has ended.
 
-        The protection is a note in Redis that lets the task clean up. All running steps share it, so the last
-        one to end erases it. Returns whether this step was protected.
+        Returns whether a note in Redis said during the step that the task has a clean-up. That note is erased
+        once no other step is running.
         """
         if is_noted := self.clean_up.end_running(name):
             self.store_soon(self.clean_up.work_note())
         return is_noted
 
     def note_failure(self, call: Call) -> None:
-        """Forgets a failed step's error if the worker has interrupted the attempt.
+        """Erases a failed step's stored error if the worker has interrupted the attempt.
 
-        If the task was cancelled, its replay then raises the cancellation at this step. Raising the error
-        again could bypass the handler's ``except CancelledError`` block.
+        If the task was cancelled, its next attempt thus gets the cancellation at this step, and not the
+        error.
         """
         if self.stopped_by:
             self.clean_up.note_failure_after_stop()
+            # A replayed error could bypass the handler's `except CancelledError` block.
             if self.errors.discard(call):  # the cancellation has arrived with the reply to storing the error
                 self.store_soon({call.field: FORGOTTEN})
 
     def note_progress(self) -> None:
-        """Marks the current branch's step errors as handled, after it has finished a step or reached a wait.
+        """Records that the current branch has got past its earlier step errors, which count as handled.
 
-        A retry usually does not repeat these steps, since the handler got past their errors.
+        Call this when the branch finishes a step or reaches a wait.
         """
         self.errors.note_progress(self.suspension.root)
 
@@ -418,20 +417,17 @@ class Ledger:
             self.store_soon({call.field: FORGOTTEN})
 
     def replay_error(self, call: Call, call_site: Hashable) -> None:
-        """Raises the error that an earlier attempt has stored for this call of a step, if there is one.
-
-        A retry forgets some errors, so that their steps run again. This logs a warning if the handler may
-        already have compensated for such an error.
-        """
+        """Raises the error that an earlier attempt has stored for this call of a step, if there is one."""
         self.errors.replay(call, call_site, self._repeat_step)
+        # Warn if the step is retried although the handler has reacted to its failure.
         if not self.has_result(call.name):
             self.store_soon(self.errors.warn_if_acted_on(call))
 
     def _repeat_step(self, call: Call, raw: bytes) -> NoReturn:
         """Ends the attempt, so that the next attempt calls a step again instead of replaying its error.
 
-        Errors are stored only in part, and the handler has used a missing part, such as a response's cookies.
-        ``raw`` replaces the stored error, and gives the reason.
+        This happens if the handler uses a part of the error that was not stored, such as a response's
+        cookies. ``raw`` is the new value of the error's hash field.
         """
         if self.suspension.is_over:
             raise AttributeError(f"step {call.name!r}: this part of its error is not stored")
@@ -467,9 +463,9 @@ class Ledger:
         self.suspension.refuse(name, refusal)
 
     def frozen_outcome(self) -> Outcome | None:
-        """Returns the outcome of a frozen attempt; None if the worker's interruption has frozen the attempt.
+        """Returns the outcome of a frozen attempt; None if the cause was an interruption such as a timeout.
 
-        If the task goes to sleep, this also prepares the notes that its next attempt needs.
+        If the task goes to sleep, this also completes the data that is stored with the sleep.
         """
         self.store_soon(self.suspension.shorten())
         outcome = self.suspension.outcome

@@ -80,17 +80,19 @@ class Work:
         self.outer = enclosing_work(working)
         """The outer step whose function has called this step or wait; None if there is none."""
         self.parked = 0
-        """How many waits are blocking this step or wait: the wait itself, or waits in the step's function."""
+        """How many parked waits keep this call from continuing.
+
+        A wait counts itself, and a step counts the waits inside its function.
+        """
         self.is_cut_short = False
         """Whether the attempt was frozen during this step or wait, whose outcome then does not count.
 
-        For example, a step's function may reach a wait.
+        For example, a step's function may call ``task.sleep``, which ends the attempt.
         """
         self.is_unfinished = False
-        """Whether this step or wait has begun new work, and is not merely replayed.
+        """Whether this step or wait has work to do, and is not merely replayed.
 
-        Work that begins after the worker has interrupted the attempt does not count, because it was not
-        interrupted.
+        It is always False for a call that begins after the worker has interrupted the attempt.
         """
         self.is_wait = False
         self.branch: Branch | None = None
@@ -163,7 +165,11 @@ class Parking:
         self._parked: dict[Branch, tuple[asyncio.Future[None], Sleep]] = {}
         self._ending: BaseException | None = None
         self._owned: dict[Branch, int] = {}
-        """The branches to cancel along with the handler, each with its number of earlier cancel requests."""
+        """The branches to cancel along with the handler.
+
+        Each value is the branch's earlier ``cancelling()`` count, which shows whether that cancellation has
+        reached it.
+        """
         self._stopped: set[Branch] = set()
         self._has_cancelled = self._is_cancelling = self._is_closed = False
         self._handle: asyncio.Handle | None = None
@@ -223,10 +229,7 @@ class Parking:
                 member.parked -= 1
 
     def note_progress(self) -> None:
-        """Records that a step or wait has ended. Thread-safe.
-
-        This restarts the time that busy branches get before the task goes to sleep.
-        """
+        """Records that a step or wait has ended, so that other branches get time to react. Thread-safe."""
         self._progressed_at = time.monotonic()
         self._poll_s = POLL_S[0]
         if self._parked and not self.loop.is_closed():
@@ -319,10 +322,9 @@ class Parking:
                 )
 
     def _end(self, snapshot: Snapshot) -> None:
-        """Unwinds the handler, once none of its branches can continue.
+        """Stops the handler by raising an exception in it, once none of its branches can continue.
 
-        The attempt is frozen first, unless the task was cancelled and has to run its clean-up. The asyncio
-        tasks that libraries have started keep running.
+        Normally the attempt is frozen, and the task sleeps. A cancelled task runs its clean-up instead.
         """
         clean_up = self._attempt.clean_up
         if clean_up.is_due and self._attempt.refusal is None:
@@ -336,6 +338,7 @@ class Parking:
         if self._root is None:
             self._fail(*self._parked)
             return
+        # The background asyncio tasks of libraries keep running.
         self._own(snapshot.owned())
         if self._root in self._parked:
             self._fail(self._root)
@@ -364,7 +367,7 @@ class Parking:
         self._check_soon()
 
     def expect_clean_up(self, branch: Branch) -> None:
-        """Keeps the attempt open until a branch that has received the task's cancellation has cleaned up."""
+        """Registers a cancelled branch, so that `finish_clean_up` waits for it to end."""
         if self._root is not None and branch is not self._root:
             self._stopped.add(branch)
 
@@ -408,8 +411,7 @@ class Parking:
     def close(self) -> None:
         """Cancels the parked waits that remain after the handler has ended. Thread-safe.
 
-        If this object has ended the handler, for a sleep or a clean-up, the handler's other branches are
-        cancelled too.
+        If this object has stopped the handler, the handler's remaining branches are cancelled too.
         """
         self._is_closed = True
         if self._has_cancelled and self._root is not None:

@@ -8,10 +8,10 @@ from typing import Any, Final, NoReturn
 
 DYNAMIC: Final = "__getattr__"
 TEXT: Final = "__str__"
-"""`DYNAMIC` and `TEXT` describe an object that could not be stored with a step's error.
+"""Flags that describe the original object for which a `Placeholder` stands.
 
-`DYNAMIC` means that its class has ``__getattr__``, and `TEXT` that it is a string or bytes. Both flags are
-stored among the names of the object's attributes, where workers of version 0.5 ignore them.
+`DYNAMIC` means that the object's class has ``__getattr__``, and `TEXT` that the object is a string or bytes.
+The flags are stored among the object's attribute names, where workers of version 0.5 ignore them.
 """
 
 

@@ -72,9 +72,9 @@ class StoredTurn(NamedTuple):
 
 
 class Turn:
-    """The position of one awaited step or wait in the order in which the handler gets outcomes.
+    """The position of one async step or wait in the order in which the handler gets outcomes.
 
-    As a context manager, it frees that position on exit.
+    Run the call inside this context manager, so that later outcomes stop waiting for it once it has ended.
     """
 
     __slots__ = ("_order", "branch", "call", "future", "gather", "number", "overlaps", "past")
@@ -84,17 +84,17 @@ class Turn:
     ) -> None:
         self._order, self.call, self.past, self.branch = order, call, past, branch
         self.overlaps = overlaps
-        """How many steps and waits had ended outside the handler's main coroutine when this `Turn` began.
+        """How many steps and waits had ended in side branches when this call began.
 
-        This serves to detect concurrent steps and waits.
+        A side branch is an asyncio task that the handler has started. If more calls than this have begun in
+        side branches, one of them has overlapped with this call.
         """
         self.number = 0
         """The turn of the call's outcome, counted from 1; 0 if the call has no turn."""
         self.gather: object | None = None
         """Identifies the ``asyncio.gather`` that directly receives this step's or wait's result, if any.
 
-        Results for the same ``gather`` need no pause between them. An error ends a ``gather`` at once, so its
-        timing matters, and this is None for it.
+        It is None if the call has failed.
         """
         self.future: asyncio.Future[None] | None = None
         """The future on which the call waits for its turn; None if it has not had to wait."""
@@ -113,9 +113,8 @@ class ReplayOrder:
 
     Args:
         last: the highest turn that earlier attempts have assigned.
-        children: the waits whose child tasks may still run, keyed by name. True means that the replay must
-            reach the wait before it delivers turn ``last``, whose outcome may make the handler cancel that
-            wait.
+        children: a flag for each wait whose child task may still run, keyed by the wait's name. The flag is
+            True if the handler may cancel the wait in response to the outcome of turn ``last``.
         notes: the names of the task's hash fields that are notes.
         store: writes hash fields without waiting.
     """
@@ -144,10 +143,10 @@ class ReplayOrder:
             name: last + (-1 if is_early and last else 1) * count / (len(children) + 1)
             for count, (name, is_early) in enumerate(children.items(), 1)
         }
-        """A reserved turn for each wait whose child may still run, until the replay reaches that wait.
+        """A reserved turn for each wait whose child may still run, keyed by the wait's name.
 
-        No later outcome may overtake the wait, or a failure could end its branch and leave the child running.
-        The keys are names. The turns are fractions, to fit between real turns.
+        Later outcomes are held back until the replay has reached the wait. The turns are fractions, to fit
+        between real turns.
         """
         self._pending |= dict.fromkeys(self._wait_turns.values())
         self._numbers = sorted(self._pending)
@@ -155,7 +154,7 @@ class ReplayOrder:
         self._waiting: set[Turn] = set()
         self._unfinished: dict[str, Turn] = {}
         self._begun = self._ended = 0
-        """Two counters: how many steps and waits have begun, and ended, outside the handler's own branch."""
+        """How many steps and waits have begun, and ended, in the branches that the handler has started."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._task: Task[Any] | None = None
         self._handle: asyncio.Handle | None = None
@@ -163,7 +162,7 @@ class ReplayOrder:
         """The step or wait whose outcome was delivered last; None once the handler has had time to get it."""
         self._highest = 0
         self._ahead: set[int] = set()
-        """The turn numbers of the outcomes that the handler got out of order, to avoid a deadlock."""
+        """The turns whose outcomes were delivered early, because no branch could continue without them."""
         self.waited_s = 0.0
         """The seconds for which this replay has held back step results, to keep their stored order."""
         self._max_wait_s = 0.0 if _NO_WAITING in notes else math.inf
@@ -238,7 +237,8 @@ class ReplayOrder:
         self._unfinished.pop(turn.call.name, None)
         if not turn.number or turn.branch is None or self._suspension.is_over:
             return
-        # A nested step returns to the outer step's function, and not directly to a `gather`.
+        # A nested step returns to the outer step's function, and not directly to a `gather`. An error ends a
+        # `gather` at once, so its timing matters.
         is_bare = not has_failed and not scope_of(turn.call.field)
         turn.gather = gather_of(turn.branch) if is_bare else None
         self._add(turn)
@@ -262,10 +262,10 @@ class ReplayOrder:
         self._advance()
 
     def _repeat_without_waiting(self, turn: Turn) -> None:
-        """Repeats the attempt, because the handler has cancelled a step whose outcome was being held back.
+        """Ends the attempt and runs the task again, this time without waiting to keep the order of outcomes.
 
-        The replay delayed that outcome to keep the stored order, and the delay alone may have made an
-        ``asyncio.timeout`` expire. Later attempts give up the order instead of waiting.
+        Call this if the handler cancels a step while the replay holds back that step's outcome. The delay
+        alone may have made an ``asyncio.timeout`` expire.
         """
         if self._suspension.is_live and _NO_WAITING not in self._notes:
             self._store({_NO_WAITING: FORGOTTEN})
@@ -326,11 +326,12 @@ class ReplayOrder:
     def _watch(self, before_s: float, began_at: float, poll_s: float, earlier: Snapshot | None) -> None:
         """Polls until the replay reaches the step or wait whose turn is next.
 
-        Passes over that turn if no branch can continue, or after a time limit.
+        Gives up if no branch can continue, or after a time limit.
 
         Args:
             before_s: how long the attempt has waited for previous turns.
-            earlier: the previous poll's snapshot, if all branches were idle.
+            began_at: the monotonic time at which the polling began.
+            earlier: the state of the branches at the previous poll, if all were idle.
         """
         self._handle = None
         if not self._waiting or not self._is_next_missing():
@@ -366,20 +367,16 @@ class ReplayOrder:
             self._schedule(poll_s, self._watch, before_s, began_at, poll_s, snapshot if is_idle else None)
 
     def _may_get_lock(self, snapshot: Snapshot) -> bool:
-        """Whether a branch waits for a lock that an unrelated asyncio task has held, and so may release."""
+        """Whether a branch waits for a lock that an asyncio task outside this attempt seems to share."""
         locks = snapshot.locks()
         if locks and not self._shares_lock:
             self._shares_lock = is_held_elsewhere(locks, snapshot.awaited)
         return bool(locks) and self._shares_lock
 
     def _pass_over(self, *, is_overdue: bool) -> None:
-        """Stops waiting for the step or wait whose turn is next, because the replay has not reached it.
+        """Stops waiting for the step or wait whose turn is next, and lets a later outcome through.
 
-        If a step that is new in this attempt has ended, its outcome is delivered first, also in later
-        attempts. Otherwise the unreached turns are skipped.
-
-        Args:
-            is_overdue: True if a time limit has expired; False if no branch can continue.
+        ``is_overdue`` tells why: True if a time limit has expired, and False if no branch can continue.
         """
         if self._first() in self._wait_turns.values():
             before = math.ceil(self._first())
@@ -387,6 +384,8 @@ class ReplayOrder:
                 del self._pending[self._wait_turns.pop(name)]
             self._advance()
             return
+        # The missing call may follow a step that is new in this attempt. The new outcome therefore goes
+        # first, also in later attempts. Without a new outcome, the missing turns are skipped.
         ahead = [
             turn
             for turn in self._waiting

@@ -50,17 +50,17 @@ MAX_ERRORS: Final = 1000
 
 _BODIES_BYTES: Final = MAX_ERRORS_BYTES // 4
 _DETAILS_BYTES: Final = MAX_ERRORS_BYTES // 2
-"""`_BODIES_BYTES` and `_DETAILS_BYTES` make room for more errors, by storing later ones in less detail.
+"""Two thresholds for the total size of a task's stored step errors, in bytes.
 
-Once a task's errors exceed the first size in total, new errors lose their long HTTP bodies. Beyond the
-second, they also lose their stacks and long strings.
+Beyond `_BODIES_BYTES`, new errors are stored without long HTTP bodies. Beyond `_DETAILS_BYTES`, they also
+lose their stacks and long strings. More errors then fit.
 """
 
 _WARNED: Final = note_field("warned")
 _ACTED_ON: Final = b'{"acted":true}\n'
-"""The value that erases a step's stored error, if the handler may have compensated for that error.
+"""Overwrites the stored error of a failed step, so that the retry calls the step with a warning.
 
-The next attempt calls the step again, and logs a warning.
+It is used if the handler seems to have reacted to the error with another step, such as a refund.
 """
 
 _MAX_LINKS: Final = 5000
@@ -90,9 +90,10 @@ class _Raised:
 
     field: str
     source: object
-    """The object by which this record is found: the step's or wait's `Call`, or a failed child's exception.
+    """The object that identifies the exception: the `Call` of the step or wait that has raised it.
 
-    A step's exception is not kept, because its frames may use much memory.
+    A step's exception itself is not kept, because its frames may use much memory. Only for a failed child is
+    this the exception.
     """
     origin: _Origin
     branch: weakref.ref[object]
@@ -124,40 +125,40 @@ class StepErrors:
         self._raised: dict[int, _Raised] = {}
         """A record of each exception that a step or wait has raised in this attempt.
 
-        The key is the `id` of the `Call` that has raised, or of a failed child's exception.
+        The key is ``id(record.source)``.
         """
         self._unhandled: list[_Raised] = []
         self._latest: tuple[BaseException, Call] | None = None
         """The latest exception of a step, and that step's `Call`.
 
-        Other exceptions are matched to their steps only by their tracebacks, which may get lost.
+        This lets the exception be traced to its step even if its traceback has been removed.
         """
         self._begun: dict[Hashable, int] = {}
-        """For each place in the code that calls a step, the count of exceptions when it last did so.
+        """For each call site of a step, how many exceptions this attempt had recorded at its latest call.
 
-        This shows whether a step has begun after a given error. ``task.run`` and ``task.first`` have no
-        recorded place, and share the key None.
+        This shows whether a step has begun after a given error. ``task.run`` and ``task.first`` share the key
+        None.
         """
         self._is_full = False
         self._has_warned = _WARNED in fields
         self._repeated: set[str] = set()
         self._reached: set[str] = set()
-        """The hash fields of the stored errors that this attempt's replay has come to."""
+        """The `Call.field` of each stored error whose step this attempt has called so far."""
         self._abandoned: set[str] = set()
         self.reopened: dict[str, bytes] = {}
-        """The hash fields that let a rerun wait again for failed children, unless a failure was handled.
+        """For each failed child, the state of its wait without the failure, keyed by the wait's hash field.
 
-        They are written when the task is archived. All `SubtaskFailed` errors of the attempt share this dict,
-        so it does not matter which of them ``gather`` raises.
+        These states are stored if a failure archives the parent, so that running the parent again checks its
+        children again. Handled failures are left out.
         """
 
     def begin(self, name: str, outer_field: str) -> Call:
         """Returns the `Call` for a step or wait that is beginning.
 
-        A failed step may be called again under its name, so the calls are numbered, and each gets its own
-        hash field for an error. ``outer_field`` is that field of the enclosing step, if any. Nested steps are
-        numbered separately, because a replay may skip them.
+        ``outer_field`` is the `Call.field` of the enclosing step; empty if the call is not nested.
         """
+        # A failed step may be called again, so the calls are numbered. Each outer step has its own numbering,
+        # because a replay may skip that step's function.
         scope = scope_within(outer_field)
         self._counts[scope, name] += 1
         return Call(name, error_field(f"{scope}{self._counts[scope, name]}", name))
@@ -193,9 +194,9 @@ class StepErrors:
         """Raises the error that an earlier attempt got from this step, if it is stored and can be rebuilt.
 
         Args:
-            call_site: the lines of code that call the step, to group the errors of one loop.
-            repeat: called if the handler reads an attribute of the error that was not stored. It must store
-                the given bytes and end the attempt, so that the step is called again.
+            call_site: the lines of code that call the step.
+            repeat: called if the handler uses a part of the error that was not stored. It must overwrite the
+                stored error with its second argument, and end the attempt.
         """
         form = self._form(call.field)
         if form:
@@ -249,15 +250,15 @@ class StepErrors:
         return {_WARNED: FORGOTTEN}
 
     def has_left_path(self, call: Call) -> bool:
-        """Whether a step's success sends the replay down another path than an earlier attempt took.
+        """Whether a step that has just succeeded contradicts what an earlier attempt did after it failed.
 
-        This concerns a step that is called again because its error could not be replayed. The paths differ if
-        the handler had responded to that error with another step or a child. They do not differ in a polling
-        loop, which merely gets its result sooner.
+        For example, the handler has cancelled an order because a payment failed. The error cannot be
+        replayed, so the payment is tried again, and succeeds.
         """
         form = self._form(call.field) if call.field in self._repeated else {}
         if not form.get("acted"):
             return False
+        # A polling loop that repeats the failed call is no contradiction: it merely gets its result sooner.
         for field in self._stored.keys() - {call.field}:
             other = self._form(field)
             is_same_call = field.partition(" ")[2] == call.name or other.get("call", 0) == form.get("call")
@@ -275,7 +276,8 @@ class StepErrors:
     ) -> bytes | None:
         """Records the error that a step has raised, and returns the JSON to store for it.
 
-        Returns None if the task has too many errors, or if an earlier error here could not be replayed.
+        Returns None if the task has too many errors, or if this call was repeated because its stored error
+        could not be replayed.
 
         Args:
             call_site: the lines of code that call the step.
@@ -297,9 +299,9 @@ class StepErrors:
         return self._admitted(call, raw)
 
     def _with_error(self, form: dict[str, Any], error: Exception) -> bytes:
-        """Returns the JSON to store for a step's error: the summary ``form``, plus the exception itself.
+        """Adds the encoded exception ``error`` to the dict ``form``, and returns the JSON to store.
 
-        Details are left out if the task's errors would be too large.
+        If space is short, the exception is encoded with less detail, such as no stack.
         """
         for with_bodies, limit in ((True, _BODIES_BYTES), (False, _DETAILS_BYTES)):
             raw = _encoded(form | {"raised": encode_error(error, with_details=True, with_bodies=with_bodies)})
@@ -327,6 +329,7 @@ class StepErrors:
         ``reopened`` is the wait's state without the failure. If the handler does not handle the failure, that
         state is restored, so that a rerun waits for the child again.
         """
+        # All `SubtaskFailed` errors of the attempt share this dict, because `gather` raises only one.
         self.reopened[field] = reopened
         self._note(field, error, "child")
         _failed_child.set(self._raised.get(id(error)))
@@ -368,10 +371,10 @@ class StepErrors:
         return bool(raw)
 
     def note_reaction(self, call_site: Hashable) -> dict[str, bytes]:
-        """Marks the step errors that are being handled as *acted on*, since a new step or child begins.
+        """Records that the handler begins a step or a child task. Returns the hash fields to store.
 
-        A step in an ``except`` or ``finally`` block may compensate for the failure, so retrying the failed
-        step deserves a warning. Returns the hash fields to store.
+        If that happens in an ``except`` or ``finally`` block, the step errors that led to the block are
+        marked as *acted on*.
         """
         if not self._raised:
             return {}
@@ -389,15 +392,14 @@ class StepErrors:
         return fields
 
     def note_progress(self, root: object) -> None:
-        """Marks a branch's step errors as handled, when the branch finishes a later step or reaches a wait.
+        """Marks the current branch's step errors as handled, because the branch has continued past them.
 
-        A retry usually replays handled errors, instead of calling their steps again. ``root`` is the
-        handler's own branch. It also handles the errors of finished branches, which it may have received from
-        ``gather``.
+        ``root`` is the asyncio task that runs the handler function.
         """
         if not self._unhandled:
             return
         branch, in_hand = _current_branch(), self._in_hand()
+        # The handler may also have received the errors of finished branches, as from `gather`.
         collects = branch is root and not in_hand
         for raised in list(self._unhandled):
             is_own = raised.branch() is branch or raised is _failed_child.get()
@@ -442,10 +444,11 @@ class StepErrors:
         return {raised.field.partition(" ")[2] for raised in origins}
 
     def repeats_acted_on(self, error: BaseException, forgotten: Mapping[str, bytes]) -> bool:
-        """Whether another attempt would repeat a failed step that the handler may have compensated for.
+        """Whether a retry would repeat a failed step to which the handler seems to have reacted.
 
-        That is assumed if the handler has begun a step or child in response to the failure. ``error`` has
-        ended this attempt, and ``forgotten`` has the hash fields of the steps that would be repeated.
+        Args:
+            error: the exception that has ended this attempt.
+            forgotten: the hash fields of the step errors that are erased for the retry.
         """
         if any(self._form(field).get("acted") for field in forgotten):
             return True
@@ -455,10 +458,10 @@ class StepErrors:
         return any(raised.field in forgotten and self._is_followed(raised) for raised in origins)
 
     def forget(self, error: BaseException | None) -> dict[str, bytes]:
-        """Chooses the step errors that may have caused a failure, so that the retry repeats their steps.
+        """Returns the hash fields that erase the step errors which may have made the attempt fail.
 
-        Returns hash fields to store, which overwrite those errors. ``error`` is the exception with which the
-        attempt has failed; None if it has timed out.
+        Once these fields are stored, a retry calls those steps again. ``error`` is the exception that has
+        ended the attempt; None after a timeout.
         """
         all_raised = list(self._raised.values())
         causes = _linked(error, lambda error: bool(self._failures(error)))
@@ -486,19 +489,22 @@ class StepErrors:
         }
 
     def _collected_with(self, fatal: set[_Raised]) -> set[_Raised]:
-        """Returns the step errors that a loop has caught along with one of the ``fatal`` errors.
+        """Returns the step errors that one loop has collected together with an error that ended the attempt.
 
-        A loop may gather its errors in a list, and later end the attempt with ``raise errors[0]``. The retry
-        should then repeat all those steps. An error is left out if its ``except`` block has begun a step or
-        child.
+        For example, a loop appends its errors to a list, and the handler ends with ``raise errors[0]``. That
+        error is in ``fatal``, and the result has the whole list.
         """
         errors = (raised for raised in self._raised.values() if raised.origin == "error")
+        # If an `except` block has begun a step or child, its error was dealt with, and not just collected.
         collected = {raised for raised in errors if raised.is_handled and not raised.is_acted_on}
         call_sites = {raised.call_site for raised in fatal & collected}
         return {raised for raised in collected if raised.call_site in call_sites}
 
     def _is_followed(self, raised: _Raised) -> bool:
-        """Whether the handler has begun a child, or a step elsewhere in its code, since this step error."""
+        """Whether the handler has begun another step or a child since this step error.
+
+        Further calls from the failed step's own line, as in a loop, do not count.
+        """
         begun = self._begun.items()
         return any(noted > raised.number for call_site, noted in begun if call_site != raised.call_site)
 
@@ -511,12 +517,18 @@ class StepErrors:
 
 
 def scope_within(outer_field: str) -> str:
-    """Returns the tag for the hash fields of steps nested in the step ``outer_field``, if any."""
+    """Returns a checksum that identifies an outer step in the hash field names of its nested steps.
+
+    ``outer_field`` is the outer step's `Call.field`. If it is empty, so is the result.
+    """
     return f"{zlib.crc32(outer_field.encode()):x}." if outer_field else ""
 
 
 def scope_of(field: str) -> str:
-    """Returns the tag in a nested step's or wait's hash field that identifies its outer step; else empty."""
+    """Extracts the outer step's checksum from the name of a nested call's hash field.
+
+    Returns an empty string if the call is not nested.
+    """
     scope, dot, _ = field.partition(" ")[0].removeprefix(error_field("", "").rstrip(" ")).rpartition(".")
     return scope + dot
 

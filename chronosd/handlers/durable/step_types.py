@@ -15,13 +15,13 @@ StepType = Literal["step", "sleep", "run", "wait_for", "first"]
 
 
 def is_usable(name: str, step_type: StepType, stored: bytes | Wait) -> bool:
-    """Whether a step or wait can use the result or state that an earlier attempt has stored under its name.
+    """Whether a step or wait can use the data that an earlier attempt has stored under its name.
 
-    A deployment may have changed its type, as from ``task.wait_for`` to ``task.step``. An old result is then
-    usable, but the state of an unfinished wait is not.
+    Returns False for an unfinished wait of another type, as after a deployment has turned a ``task.wait_for``
+    into a ``task.step``.
 
     Raises:
-        SkipRetry: the old and new types conflict, so the handler would get a wrong value or never wake.
+        SkipRetry: the change of type would give the handler a wrong value, or keep the task from waking.
     """
     earlier = _type_of(stored)
     if earlier is None or earlier == step_type:

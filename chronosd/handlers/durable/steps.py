@@ -182,10 +182,10 @@ class Steps:
                 raise
 
     async def _outcome_in_turn(self, step: _Step, work: Work, turn: Turn) -> tuple[bytes, str]:
-        """Runs or replays an async step, waits for its turn, and then returns its result or raises its error.
+        """Runs or replays an async step, and waits until it is the step's turn to end.
 
-        Returns the result's JSON and an error message. The message is empty unless encoding has changed the
-        result, which archives the task.
+        Raises the step's error, or returns the JSON of its result and a message. If the message is not empty,
+        the caller must archive the task with it.
         """
         ledger, call, field, store = self.ledger, turn.call, Field.STEP + step.name, self._store
         try:
@@ -268,15 +268,15 @@ class Steps:
     def _encoded(self, step: _Step, work: Work, value: Any) -> tuple[bytes, str]:
         """Encodes a step's result. Returns its JSON, and an error message that is normally empty.
 
-        The message is set if encoding has changed the result, as by turning dict keys into strings. The
-        caller then archives the task, but stores the JSON first, so that a rerun does not repeat the step.
-        For the same reason, a result need not fit its type here. A result that cannot be encoded archives the
-        task at once.
+        The message reports that JSON has altered the result, as by turning dict keys into strings. The caller
+        must then store the JSON, and archive the task. If the result cannot be encoded at all, this method
+        ends the attempt.
         """
         if work.is_cut_short:  # the function has swallowed the exception that ends the attempt
             self.ledger.suspension.check()
         name, refusal, max_bytes = step.name, "", max(self.max_payload, MAX_RESULT_BYTES)
         try:
+            # Even an altered or ill-typed result is stored, so that a rerun does not repeat the step.
             raw = encode_as(step.result_type, value, "result", max_bytes, must_fit=False)
         except ValueChanged as error:
             raw = encode_unchecked(value)
@@ -340,7 +340,7 @@ class Steps:
     def time_out(self) -> None:
         """Erases a timed-out attempt's step errors, so that the retry repeats those steps. Thread-safe.
 
-        An error stays stored if the handler has since finished another step or reached a wait.
+        An error stays stored if the handler has caught it, and gone on to finish a step or reach a wait.
         """
         self.ledger.store_soon(self.ledger.errors.forget(None))
 

@@ -121,9 +121,9 @@ def _encode_body(response: Any, longest: int) -> _Form:
 
 
 def _encode_decoding(response: Any, body: _Form, encode_error: _EncodeError) -> _Form:
-    """Returns the JSON entries that let a replayed HTTP error imitate ``response.json()``.
+    """Encodes what ``response.json()`` does, so that a replayed HTTP error can imitate it.
 
-    If ``body`` is invalid JSON, they include the exception, because each library has its own.
+    The result says either whether the method decodes the stored ``body``, or which exception it raises.
     """
     if type(vars(response).get("_content")) is not bytes or (text := _text_of(body)) is None:
         return {}
@@ -131,6 +131,7 @@ def _encode_decoding(response: Any, body: _Form, encode_error: _EncodeError) -> 
         decoded = copy(response).json()
     except ValueError as error:
         vars(error).pop("doc", None)  # another copy of the body's text
+        # Each HTTP library has its own exception for invalid JSON.
         return {"json_error": encode_error(error)}
     return {"is_json": decoded == json.loads(text)}
 

@@ -44,7 +44,8 @@ _log = logging.getLogger("chronosd.worker")
 _UNWIND_S: Final = 0.5
 """How long a task that goes to sleep waits for its cancelled branches to end, in seconds.
 
-A slower branch may yet reach a step in a ``finally`` block, so the task then counts as having a clean-up.
+A branch that takes longer might still call a step in ``finally``. To be safe, chronosd assumes that such a
+task has a clean-up.
 """
 
 
@@ -98,7 +99,7 @@ class Suspension:
     def is_live(self) -> bool:
         """Whether the attempt is running normally: it is not frozen, ended or interrupted by the worker.
 
-        Only then does a ``CancelledError`` come from the handler.
+        If so, a ``CancelledError`` was caused by the handler's own code, and not by chronosd.
         """
         return not (self.is_frozen or self.is_over or self._stopped_by)
 
@@ -134,10 +135,10 @@ class Suspension:
         raise self._freeze([sleep, *parked])
 
     def linger(self, work: Work, sleep: Sleep) -> None:
-        """Blocks a sync wait for a moment, so that the handler's other threads can finish their steps.
+        """Pauses a sync wait's thread, so that the handler's other threads can finish their steps.
 
-        Returns when it is time to check again whether the wait is over. If no other thread can continue, the
-        attempt ends instead, and the task sleeps as ``sleep`` describes.
+        Returns when it is time to check again whether the wait is over. Once the other threads have finished,
+        or have had enough time, this ends the attempt with ``sleep`` instead.
         """
         poll_at = time.monotonic() + min(EVENT_POLL_S, sleep.delay_s)
         self._lingering[work] = sleep
@@ -163,13 +164,10 @@ class Suspension:
         )
 
     def postpone(self, name: str, retry: RetryIn) -> NoReturn:
-        """Ends the attempt at the step or wait ``name``. The task runs again after the delay of ``retry``.
-
-        This raises a `Sleep` exception. If it raised ``retry``, the handler might catch that as the step's
-        own error.
-        """
+        """Ends the attempt at the step or wait ``name``. The task runs again after the delay of ``retry``."""
         self.interrupt_if_waiting()
         if self._ending is None:
+            # Raise a `Sleep`, because the handler might catch `retry` as the step's own error.
             self._begin_ending(Sleep(name, 0.0), from_exception(retry))
             if self.task_goes_on or not self.was_stopped:  # the task may be cancelled before its next attempt
                 working = list(self._working)
@@ -179,22 +177,18 @@ class Suspension:
         raise self._freeze([])
 
     def refuse(self, name: str, refusal: SkipRetry) -> NoReturn:
-        """Ends the attempt at the step ``name``. The task is archived with the error ``refusal``.
-
-        This raises a `Sleep` exception. If it raised ``refusal``, the handler might catch that as the step's
-        own error.
-        """
+        """Ends the attempt at the step ``name``. The task is archived with the error ``refusal``."""
         if self._ending is None:
             self.refusal = refusal
+            # Raise a `Sleep`, because the handler might catch `refusal` as the step's own error.
             self._begin_ending(Sleep(name, 0.0), from_exception(refusal))
         raise self._freeze([])
 
     async def hold_refused(self, work: Work, ending: Sleep) -> None:
         """Parks the current branch if chronosd is about to archive the task, as for an unstorable result.
 
-        ``ending`` is the exception that ends the attempt. The branch must not raise it yet, because
-        ``gather`` could hand it to the handler as a value. The handler is cancelled once the other branches
-        have finished their steps.
+        The other branches can then finish their steps before the handler is cancelled. ``ending`` is the
+        exception that ends the attempt.
         """
         root, loop = self.root, asyncio.get_running_loop()
         if (
@@ -203,6 +197,8 @@ class Suspension:
             and root is not asyncio.current_task()
             and root.get_loop() is loop
         ):
+            # If the branch raised now, `gather(return_exceptions=True)` would give the handler `ending` as a
+            # value.
             while not (self.is_over or self._parking_of(loop).has_ended):
                 await self._parking_of(loop).park(work, ending)
 
@@ -219,11 +215,10 @@ class Suspension:
         self.interrupt((Interrupted if self.root is None else asyncio.CancelledError)(reason))
 
     def refuse_if_stopped(self, name: str) -> None:
-        """Refuses the step or wait ``name``, if the attempt is interrupted and another will follow.
+        """Freezes an interrupted attempt, if another attempt will continue the task.
 
-        A step in ``finally`` could undo work that the next attempt needs. This only freezes the attempt, and
-        the caller raises. Before its next step or wait, an interrupted handler can still set ``task.cursor``,
-        or return.
+        Call this before the step or wait ``name``. A step in ``finally`` must not run, because it could undo
+        work that the next attempt needs.
         """
         self.interrupt_if_waiting()
         if not self.task_goes_on or self.outcome is not None:
@@ -231,6 +226,7 @@ class Suspension:
         if self._is_lost and self.root is None:
             self.interrupt(TaskLost())
         reason = "lost" if self._is_lost else self._stopped_by
+        # Until now, the interrupted handler could still set `task.cursor`, or return.
         self.stop(reason)
         self._note_stop()
         self.clean_up.postpone()
@@ -243,10 +239,9 @@ class Suspension:
             )
 
     def _note_stop(self) -> None:
-        """Tells `clean_up`, once, which steps and waits were running when the worker interrupted the attempt.
+        """If the worker has interrupted the attempt, records which steps and waits were running then.
 
-        This is called before a step or wait begins or raises, because either changes the set of running
-        steps.
+        Call this just before a step or wait begins or raises, while the same calls are still running.
         """
         if self._has_noted_stop or not self._stopped_by:
             return
@@ -255,9 +250,9 @@ class Suspension:
         self.clean_up.note_stop([work.name for work in working], around)
 
     def detect_clean_up(self) -> None:
-        """Sets `CleanUp.is_named` if the code that calls a step or wait seems to have a clean-up.
+        """Looks for a clean-up in the functions that are calling the current step or wait.
 
-        The sign is that the code mentions ``CancelledError`` or ``Interrupted``.
+        If one of them mentions a class such as ``CancelledError``, this sets `CleanUp.is_named`.
         """
         if self.clean_up.is_named:
             return
@@ -287,16 +282,16 @@ class Suspension:
         self.clean_up.note_stop_before(name, [member.name for member in outer.lineage()] if outer else [])
 
     def interrupt_if_waiting(self) -> None:
-        """Freezes an attempt that the worker has interrupted at a point where no clean-up may begin.
+        """Freezes an interrupted attempt, if its clean-up has to be left to the next attempt.
 
-        That is so if the task was cancelled during a wait or a replay. It is also so if a cancelled task is
-        interrupted again while it replays towards its clean-up. The next attempt then cleans up from the
-        right point, and can survive a crash.
+        The usual case is a task that is cancelled while its handler is in a wait, or is still replaying. The
+        next attempt cleans up from the right point, and can survive a crash.
         """
         if self.is_frozen or not (stopped_by := self._stopped_by):
             return
         clean_up, unfinished = self.clean_up, [work for work in list(self._working) if work.is_unfinished]
         is_waiting = clean_up.is_replaying or any(work.is_wait for work in unfinished)
+        # With `is_due`, the attempt was started to clean up, and is interrupted before it has begun to.
         if not (clean_up.is_due or (stopped_by == "request" and is_waiting)):
             return
         self.stop(stopped_by)
@@ -304,11 +299,8 @@ class Suspension:
         self._predict_clean_up(unfinished)
 
     def _predict_clean_up(self, working: Iterable[Work]) -> None:
-        """Marks the task as having a clean-up if its frozen handler mentions ``CancelledError`` or the like.
-
-        A step or wait in another branch has the same effect.
-        """
-        # Other branches may unwind after the attempt has ended.
+        """Guesses whether a frozen handler has a clean-up. ``working`` has its running steps and waits."""
+        # Other branches may unwind after the attempt has ended, too late to show whether they clean up.
         has_branches = self.root is not None and any(work.branch is not self.root for work in working)
         self.clean_up.is_needed |= has_branches or names_cancellation(_calling_frames())
 
@@ -322,7 +314,7 @@ class Suspension:
             parking.loop.call_soon_threadsafe(parking.poll_again, context=Context())
 
     def expect_clean_up(self, branch: Branch | None) -> None:
-        """Keeps the attempt open until ``branch`` has finished its clean-up. Does nothing for None."""
+        """Registers a cancelled branch, so that `wind_up` waits for its clean-up. Ignores None."""
         if branch is not None and self.root is not None and self.root.get_loop() is branch.get_loop():
             self._parking_of(branch.get_loop()).expect_clean_up(branch)
 
@@ -338,17 +330,14 @@ class Suspension:
         return cancelled
 
     async def wind_up(self) -> None:
-        """After the handler has ended, waits for its cancelled branches to run their ``finally`` blocks.
+        """After the handler has ended, gives its cancelled branches time to run their ``finally`` blocks.
 
-        Branches can outlive the handler, because a cancelled ``gather`` ends with its first branch, and
-        ``asyncio.wait`` cancels none.
-
-        If the task is going to sleep, the wait is brief, and only reveals whether the task has a clean-up. If
-        the attempt was interrupted and another will follow, no clean-up is awaited, because the process may
-        be about to exit.
+        Branches can outlive the handler. For example, a cancelled ``gather`` raises as soon as one of its
+        branches has ended.
         """
         if isinstance(sys.exception(), GeneratorExit):
             return
+        # If another attempt will follow an interruption, do not wait: the process may be about to exit.
         may_clean_up = not (self.is_frozen or self.is_over or self.task_goes_on)
         if may_clean_up and (self._stopped_by or self.clean_up.is_in_place):
             self.clean_up.wind_up(self.expect_cancelled_branches())
@@ -360,6 +349,7 @@ class Suspension:
             if may_clean_up:
                 await parking.finish_clean_up()
         with suppress(asyncio.CancelledError):
+            # Before a sleep, wait only briefly, to see whether the `finally` blocks call steps.
             if parking.unwinding and isinstance(self.outcome, Sleeping):
                 await asyncio.wait(parking.unwinding, timeout=_UNWIND_S)
         self.clean_up.is_needed |= bool(parking.unwinding)
@@ -385,7 +375,7 @@ class Suspension:
         return self._parking
 
     def snapshot(self, task: Task[Any] | None, held: Iterable[Branch]) -> Snapshot:
-        """Returns a `Snapshot` of the attempt's branches, which treats the ``held`` branches as parked."""
+        """Returns a `Snapshot` of what each branch is waiting for. Branches in ``held`` count as parked."""
         parking = self._parking
         is_own = parking is not None and parking.loop is asyncio.get_running_loop()
         return Snapshot(task, self.root, {*held, *(parking.branches if parking and is_own else ())})
@@ -423,11 +413,10 @@ class Suspension:
             parking.close()
 
     def shorten(self) -> dict[str, bytes]:
-        """Finalizes the sleep with which the attempt has ended, if any. Call this after `close`.
+        """Finalizes the sleep in `outcome`, if the attempt has ended with one. Call this after `close`.
 
-        The sleep is shortened if it has cut off another branch or thread, so that this work soon continues. A
-        note is also attached, which tells whether the task has a clean-up. Returns the hash fields that count
-        the shortened sleeps.
+        If another branch or thread may have had more to do, the sleep is shortened. Returns the hash fields
+        that the caller must store.
         """
         if not isinstance(self.outcome, Sleeping):
             return {}
@@ -492,17 +481,17 @@ def _calling_frames() -> Iterator[FrameType]:
 def _combined(sleeps: list[Sleep]) -> tuple[Sleep, Wait]:
     """Combines the sleeps of concurrent waits into one `Sleep`, which ends with the earliest.
 
-    Also returns the state of the *main* wait, whose name the `Sleep` gets. If all waits are timers, that is
-    the earliest timer, and an operator can end it by waking the task. Otherwise a wait for a child is
-    preferred. Earlier versions wake a task only for its main wait, and a signal may depend on the child's
-    end.
+    The `Sleep` is named after one of the waits, the *main* wait. That wait's state is returned too.
     """
     sleeps = [member for sleep in sleeps for member in (sleep, *sleep.others)]  # a race, and its options
     events = [sleep for sleep in sleeps if sleep.wait.has_event]
     if events:
+        # Prefer a child. Earlier versions wake a task only for its main wait, and a signal might not be sent
+        # until the child has ended.
         first = min(events, key=lambda sleep: (not sleep.wait.child, sleep.delay_s))
         delay_s = min(sleep.delay_s for sleep in sleeps)
     else:
+        # An operator who wakes the task ends this timer.
         first = min(sleeps, key=lambda sleep: sleep.wait.until)
         delay_s = first.delay_s
     others = [sleep for sleep in sleeps if sleep is not first]

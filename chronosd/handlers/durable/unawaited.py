@@ -43,7 +43,10 @@ class Unawaited:
         self.sleeps.pop(name, None)
 
     async def own_sleep(self) -> Sleep | None:
-        """Returns a ``task.sleep`` that this branch has neither awaited nor handed to another branch."""
+        """Returns the `Sleep` of a ``task.sleep`` that this branch has called without ``await``, or None.
+
+        A sleep passed to ``asyncio.create_task`` does not count.
+        """
         branch = asyncio.current_task()
         if self._first_sleep(branch) is None:
             return None

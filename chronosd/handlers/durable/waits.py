@@ -70,15 +70,15 @@ class Waiting(NamedTuple):
     verify: Callable[[bytes], Calls[None]] | None = None
     """Checks the JSON of a result that an earlier attempt has stored, before it is replayed."""
     clean_up: Callable[[], Calls[None]] | None = None
-    """Deletes data that the finished wait no longer needs, such as the states of a race's options.
+    """A function that deletes data which the finished wait no longer needs, such as a race's options.
 
-    It runs after the result is stored, and again in every replay.
+    It runs after the result is stored. Each replay runs it again, in case the worker crashed in between.
     """
     unbegun: Wait | None = None
     """The initial state of a wait that can receive a signal; None for other waits.
 
-    If the handler cancels the wait, the wait is reset to this state, so that another wait can receive the
-    signal's value.
+    If the handler cancels the wait after it has taken a value, the wait is reset to this state, so that
+    another wait can receive the signal's value.
     """
     stop: Stop | None = None
     """Cancels the wait's child tasks; None if the wait cannot have any."""
@@ -196,10 +196,9 @@ class Waits:
         return read()
 
     def admit(self, call: Call, work: Work) -> None:
-        """Returns once a sync step or wait may begin, or raises the task's cancellation.
+        """Prepares a sync step or wait to run, or raises the task's cancellation.
 
-        The children of cancelled waits are stopped first, and Redis is told about any clean-up. A call that
-        is only replayed skips all this.
+        The child tasks of cancelled waits are stopped first. ``work`` is the record of the running call.
         """
         ledger = self._ledger
         if not ledger.reach(call, work):
@@ -228,9 +227,9 @@ class Waits:
         await drive_async(self._begin_work(work))
 
     def _begin_work(self, work: Work) -> Calls[None]:
-        """Stores the notes about the task's clean-up, before the step or wait ``work`` has any effect.
+        """Updates the task's notes in Redis just before a step or wait begins its work.
 
-        After a crash, they tell whether a clean-up exists, and whether it has begun.
+        If the worker is killed during that work, the notes tell the next attempt how to clean up.
         """
         ledger, clean_up = self._ledger, self._ledger.clean_up
         notes = clean_up.begin_step()
@@ -324,9 +323,9 @@ class Waits:
             raise
 
     async def _end_in_turn(self, poll: _Poll, work: Work, turn: Turn) -> None:
-        """Polls an awaited wait until it is over and its turn has come. Between polls, parks the branch.
+        """Polls until an async wait is over, and then holds its outcome back until its turn.
 
-        Raises `SubtaskFailed` if the wait's child has failed.
+        The branch is parked between polls. Raises `SubtaskFailed` if the wait's child has failed.
         """
         ledger = self._ledger
         while True:
@@ -343,7 +342,7 @@ class Waits:
             await ledger.suspension.park(work, sleep)
 
     def _keep_open(self, sleep: Sleep) -> None:
-        """Copies the state of the waits from a `Sleep` exception to the ledger, to continue them later."""
+        """Copies the state of each unfinished wait in ``sleep`` to the ledger, for that wait's next poll."""
         self._ledger.suspension.check()
         self._ledger.waits |= {Field.STEP + member.name: member.wait for member in (sleep, *sleep.others)}
 
