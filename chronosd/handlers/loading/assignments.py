@@ -16,9 +16,8 @@ _KEY = ("LOAD_CONST", "LOAD_SMALL_INT", "LOAD_FAST", "LOAD_FAST_BORROW", "LOAD_G
 def assigns_global(receiver: object) -> bool:
     """Whether the function ``receiver`` assigns a global variable, or an attribute or item of one.
 
-    A receiver of Celery's ``worker_ready`` may load something in this way, which tasks then need. The
-    application's functions that it uses are searched too. Their lazy initializations do not count, because a
-    task would trigger those itself.
+    For example, a function that is connected to Celery's signal ``worker_ready`` may load a model that tasks
+    need. The application's helper functions that ``receiver`` refers to are searched too.
     """
     first = _function_of(receiver)
     if first is None:
@@ -26,6 +25,7 @@ def assigns_global(receiver: object) -> bool:
     functions = [first]
     for function in functions:  # the list grows during the loop
         code = [step for step in dis.get_instructions(function) if step.opname != "EXTENDED_ARG"]
+        # A helper's lazy initialization does not count, because a task would trigger it itself.
         if _assigns(code, counts_lazy=function is first):
             return True
         for named in _named_functions(function, code):
@@ -75,7 +75,10 @@ def _named_functions(function: FunctionType, code: list[dis.Instruction]) -> Ite
 
 
 def _is_beside(function: FunctionType, receiver: FunctionType) -> bool:
-    """Whether a function is application code: in no library, or in the searched ``receiver``'s package."""
+    """Whether ``function`` is application code, and not part of a library.
+
+    The package of the function ``receiver`` counts as the application's, even if it is installed.
+    """
     package = str(function.__module__).partition(".")[0]
     if package == str(receiver.__module__).partition(".")[0]:
         return True

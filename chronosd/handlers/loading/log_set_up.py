@@ -22,7 +22,10 @@ _REMOVAL = re.compile(
 
 
 class HandlerTests:
-    """Finds logging set-ups that are skipped because the daemon's log makes ``hasHandlers()`` true."""
+    """Finds code that sets up logging only ``if not logger.hasHandlers()``.
+
+    A worker always has a logging handler of its own, so such code in the application is skipped.
+    """
 
     def __init__(self) -> None:
         self._calls: list[tuple[str, int, logging.Logger]] = []
@@ -95,11 +98,8 @@ def _is_removal(statement: ast.stmt) -> bool:
 
 
 def _remedy(logger: logging.Logger) -> str:
-    """Returns advice for an application that skips the set-up of ``logger`` if ``hasHandlers()`` is true.
-
-    The set-up may hide secrets in log records. Running it is not enough, because the daemon's log would still
-    get the original records.
-    """
+    """Returns advice for an application that sets up ``logger`` only if ``hasHandlers()`` is false."""
+    # The set-up may mask secrets, so both remedies also keep the unmasked records out of the daemon's log.
     if logger is logging.getLogger():
         return "remove the test, and call logging.basicConfig(handlers=[...], force=True)"
     return "set the logger's `propagate` to False before the test"

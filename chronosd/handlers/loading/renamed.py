@@ -15,9 +15,9 @@ from chronosd.handlers.loading.load import Registry
 
 
 def lapsed_settings(config: Config, registry: Registry) -> Iterator[tuple[str, str]]:
-    """Yields a warning for each setting that applies to only some tasks of a renamed function.
+    """Warns of each setting that names only one of a renamed function's two kinds, the old or the new.
 
-    Such a function serves both its old and its new kind. Each item is the setting's path and the warning.
+    Yields the setting's path in chronos.yaml, and the warning.
     """
     for old, handler in registry.handlers.items():
         declaration = handler.declaration
@@ -51,11 +51,11 @@ def _overridden(config: Config, kind: str) -> set[str]:
 def _daemon_tasks(
     config: Config, registry: Registry, old: str, declaration: Declaration
 ) -> Iterator[tuple[str, str]]:
-    """Yields a warning for each schedule or ``on_dead_letter`` that uses a renamed function's ``old`` kind.
+    """Warns of each schedule or ``on_dead_letter`` that still uses a renamed function's ``old`` kind.
 
-    Such an entry does not get the function's declared options, and cannot replace its schedules in code. Each
-    item is the setting's path and the warning.
+    Yields the setting's path in chronos.yaml, and the warning.
     """
+    # The function's declared options and its schedules in code are found only under the new kind.
     new = declaration.kind.name
     in_code = [schedule.name for schedule in registry.schedules if schedule.config.kind == new]
     options = sorted(name for name in declaration.kind.options if not name.startswith(("queue", "debounce")))

@@ -35,8 +35,8 @@ def supervisor_report(
 ) -> dict[str, dict[str, Any]]:
     """Returns the facts about the application's code that the supervisor needs, keyed by kind.
 
-    These are the schedules in code, renamed kinds, and the handlers' own retry settings. For each schedule,
-    they also include its tasks' option ``key``, and the hashes that ``unique`` compares.
+    Examples are the schedules that are declared in code, and the handlers' own retry settings.
+    `chronosd.broker.tasks.options.Declared` lists all of them.
     """
     report: dict[str, dict[str, Any]] = defaultdict(dict)
     for schedule in (*schedules, *schedules_of(config)):
@@ -89,10 +89,10 @@ def _key(schedule: Schedule, handler: Handler) -> str | None:
 
 
 def _hashes(schedule: Schedule, handler: Handler) -> dict[str, Any]:
-    """Returns hashes of a schedule's arguments, as a call of its function would compute them.
+    """Returns the hashes by which ``unique`` matches a schedule's tasks with equal function calls.
 
-    ``unique`` then treats the schedule's tasks and equal calls as duplicates, although only a call's payload
-    includes the defaults. A hash is omitted if the schedule's own payload gives the same value.
+    A function call adds the default arguments to its payload, but a schedule does not. The hashes are
+    therefore computed with the defaults. A hash is left out if that makes no difference.
     """
     declaration, hashed, found = handler.declaration, schedule.payload, {}
     if declaration is None:
