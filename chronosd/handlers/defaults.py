@@ -21,8 +21,8 @@ from typing import Any
 def workflow_marks(kind: str, payload: bytes, marks: str) -> frozenset[str]:
     """Returns ``name=checksum`` for each argument that the caller of a workflow's task did not pass.
 
-    ``marks`` has the names of these arguments, separated by spaces. The checksum tells the workflow's tasks
-    apart, because they all share the hash field ``defaults``.
+    ``marks`` has the names of these arguments, separated by spaces. The checksum covers the task's kind and
+    the argument's value.
     """
     arguments = json.loads(payload) if marks else {}
     names = arguments.keys() & marks.split()
@@ -30,7 +30,7 @@ def workflow_marks(kind: str, payload: bytes, marks: str) -> frozenset[str]:
 
 
 def joined(marks: Iterable[frozenset[str]]) -> str:
-    """Builds a workflow's hash field ``defaults`` from each task's set of omitted arguments."""
+    """Joins the omitted arguments of all tasks in a workflow into one space-separated string."""
     return " ".join(sorted(frozenset().union(*marks)))
 
 

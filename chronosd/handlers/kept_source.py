@@ -54,13 +54,13 @@ def serve(
     *,
     is_loading: bool = True,
 ) -> None:
-    """Installs the hook that imports the application from the source copy in ``folder``.
+    """Installs an import hook that loads the application's modules from the source copy in ``folder``.
 
-    The hook also adds the modules that the copy does not have yet.
+    A module that has not been copied yet is read from disk, and is usually added to the copy.
 
     Args:
-        began_at: when the release was deployed, in Unix seconds. A newer file is copied only if the
-            application imports it before `finish_loading`.
+        began_at: when the release began, in Unix seconds. Files that change later may belong to the next
+            deployment.
         pythonpath, packages: the application's folders and top-level names. Their modules are copied even if
             they lie among installed libraries.
         is_loading: false for a process that will not call `finish_loading`.
@@ -76,11 +76,10 @@ def serve(
 
 
 def finish_loading() -> None:
-    """Records in the source copy that the application has loaded successfully.
+    """Completes the source copy after the application has loaded successfully.
 
-    Everything that this worker has imported then belongs to the release, even files that were written after
-    the release began. Optional modules that the application has looked for in vain, such as ``shop.admin``,
-    are recorded as missing.
+    The copy then has every module of the application that this process has imported. It also lists the
+    optional modules that were not found, such as ``shop.admin``.
     """
     if _finder is not None:
         _finder.finish_loading()
@@ -238,15 +237,15 @@ class _Finder:
         return is_import and (loader.name, loader.path) not in self._imported
 
     def get_code(self, loader: SourceFileLoader) -> CodeType:
-        """Returns a module's code, from the source copy if it has the file, and otherwise from disk.
+        """Returns a module's code. The source copy's version of the file is preferred to the one on disk.
 
-        A file from disk is added to the copy if it has not been written since the release began. Python's
-        cached bytecode is used if the file on disk equals the source.
+        A file that has not changed since the release began is added to the source copy.
         """
         name, path = loader.name, loader.path
         source_copy = source_of(path)
         source = loader.get_data(path) if source_copy is None else source_copy
         fullname = (name,) if sys.version_info >= (3, 15) else ()  # as Python calls a hook's loader
+        # Python's cached bytecode is usable only if the file on disk still equals `source`.
         code = _code_on_disk(loader, source) or loader.source_to_code(source, path, *fullname)
         self._parents.add(name)
         self._imported.add((name, path))

@@ -115,10 +115,10 @@ class Parameters:
 
 
 def _signatures(func: Callable[..., Any]) -> tuple[list[inspect.Signature], inspect.Signature]:
-    """Looks through a function's decorators for the signature that a task's arguments must fit.
+    """Finds the signature that a task's arguments must fit, looking through the function's decorators.
 
-    Wrappers that take ``*args`` or ``**kwargs`` are skipped. Returns their signatures, and the signature of
-    the next layer. `inspect.signature` would skip all wrappers, even those with different parameters.
+    Returns the signatures of the outer wrappers that take ``*args`` or ``**kwargs``, and the first signature
+    below them.
     """
     wrappers = []
 
@@ -132,6 +132,7 @@ def _signatures(func: Callable[..., Any]) -> tuple[list[inspect.Signature], insp
             wrappers.append(own)
         return not passes_on
 
+    # `inspect.signature` would skip all wrappers, even those with different parameters.
     layer = inspect.unwrap(func, stop=names_all)
     return wrappers, signature_of(layer, follow_wrapped=not inspect.isfunction(layer))
 

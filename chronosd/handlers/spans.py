@@ -30,12 +30,7 @@ _EARLY_S = 0.002
 
 
 class _CurrentSpan:
-    """A context manager that makes a span the current span, and ends it with the block's outcome.
-
-    OpenTelemetry's own context manager does not get the exception. It would ignore a timeout, and treat a
-    postponement as a failure. It would also assign ``__traceback__``, which fails if the exception is a
-    frozen dataclass.
-    """
+    """A context manager that makes a span the current span, and ends it with the block's outcome."""
 
     __slots__ = ("_span", "_use")
 
@@ -47,6 +42,8 @@ class _CurrentSpan:
         self._use.__enter__()
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        # Withhold the exception. OpenTelemetry would ignore a timeout, treat a postponement as a failure, and
+        # assign `__traceback__`, which fails if the exception is a frozen dataclass.
         self._use.__exit__(None, None, None)
         trace.end_span(self._span, None if error is None else _failure(error))
 

@@ -60,10 +60,10 @@ class _FieldCheck:
         self._kind, self._validate, self._form = handler.kind, handler.validate, form
         self._warned: set[str] = set()
         self._patterns: list[bytes] = []
-        """One regular expression for each of the first payloads that were searched for unknown fields.
+        """Regular expressions that match payloads with the same keys as an already checked payload.
 
-        A later payload that matches has the same keys, and needs no search. A pattern is empty if its payload
-        had too many keys.
+        A matching payload needs no check. Only the kind's first `_MAX_PATTERNS` checked payloads get a
+        pattern, which is empty if it would be too long.
         """
         self._is_checked: Callable[[bytes], object] = lambda _: False
         self._next_long_at = 0.0
