@@ -80,8 +80,7 @@ class StoppedTask(NamedTuple):
 class Mark(StrEnum):
     """The reply to a run that tries to set its task's start mark; see lua/mark_started.lua.
 
-    If an earlier run was stopped, as at its time limit, the script may reply with that run's `Stop` instead
-    of a `Mark`.
+    The other possible reply is a `Stop`: an earlier run was stopped, and the task must not start again.
     """
 
     MARKED = "marked"
@@ -104,9 +103,9 @@ class Start(NamedTuple):
 
     mark: Mark | Stop
     detail: str
-    """If ``mark`` is a `Stop`, its detail: the time limit in seconds, or an exception such as SystemExit.
+    """The task's time limit in seconds, if an earlier run has exceeded it.
 
-    Other marks have no detail.
+    If that run exited instead, this is its exception, such as SystemExit. Otherwise it is empty.
     """
     is_revoked: bool
     revocation_error: BrokerError | None = None
@@ -144,8 +143,8 @@ def claim_end(queue: QueueKeys, task_id: str, entry: bytes) -> Command[bool]:
 def pass_to_reporter(queue: QueueKeys, task: StoppedTask, reporter: str) -> Command[str]:
     """Records why a task was stopped, and passes its entry to the consumer ``reporter``, if one is given.
 
-    The result is the task's id. If ``task.consumer`` no longer owns the entry, or the run has not set the
-    start mark, nothing changes and the result is empty.
+    The result is the task's id, also for a repeated call. If another consumer owns the entry, or the run has
+    not set the start mark, nothing changes and the result is empty.
     """
     mark = f"{task.stop} {task.detail}".rstrip()
     args = [GROUP, queue.task_prefix, task.entry, task.consumer, reporter, mark, task.stack]

@@ -51,9 +51,9 @@ class Completions:
     dead_letters: DeadLetters | None = None
     """The builder of the ``on_dead_letter`` tasks that follow transitions; None if there are none."""
     fetched: bool = True
-    """Whether `fetch` delivered the runs, and so wrote each run's entry into its task's hash.
+    """Whether a chronosd worker has fetched the runs, so that each task's hash names its run's entry.
 
-    It is False for other deliveries, such as to a chronos-go server.
+    It is False, for example, when the tasks of a dead chronos-go server are recovered.
     """
     completed: list[tuple[bytes, str, str]] = field(default_factory=list)
     """The `Completed` transitions. They may be plain tuples, which take a tenth of the time to create."""

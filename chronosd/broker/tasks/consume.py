@@ -28,11 +28,13 @@ class FlowFacts(NamedTuple):
     expires_at: int = 0
     """When the task expires, in Unix milliseconds by the server's clock; 0 for never.
 
-    1 means that the task had expired before its delivery. Such a task does not count towards a rate limit. It
-    takes a key slot only if its key is ordered.
+    1 means that the task had expired before its delivery, and did not count towards a rate limit.
     """
     slot: bytes = b""
-    """The task's key slot, which the first fetch after the task's end releases; empty for none."""
+    """The task's key slot, which the first fetch after the task's end releases; empty for none.
+
+    An expired task takes a slot only in an ordered queue.
+    """
 
 
 NO_FLOW = FlowFacts()
@@ -103,9 +105,9 @@ def create_group(queue: QueueKeys) -> Command[bool]:
 
 
 def id_and_message(task_id: bytes | None, msg: Any) -> tuple[str, Any]:
-    """Decodes the task id of a stream entry, and returns the pair (id, ``msg``).
+    """Returns a delivered task's id as a string, together with its message ``msg``.
 
-    If the id is missing or is not UTF-8, the pair is an empty id and the raw content of the stream entry.
+    If the stream entry has no valid id, the id is empty, and the entry's fields replace the message.
     """
     if not task_id:
         return "", msg
@@ -182,11 +184,10 @@ def fetch(
     Args:
         delivered: entries that the consumer already owns, such as those of a blocking read. Their tasks are
             returned too.
-        siblings: each other worker's load minus this worker's load. The fetch leaves those workers their fair
-            share.
+        siblings: how many more tasks each other worker holds than this worker. The fetch leaves those workers
+            their fair share.
         limit: the ``max_in_flight`` and ``rate_limit`` of the queue as a whole.
-        needs_key_limits: the queue is configured with limits per key or kind. The script reads those from
-            Redis, so it delivers new tasks only once they are stored.
+        needs_key_limits: deliver no new task until the queue's limits per key or kind are stored in Redis.
         ended: the key slots (`FlowFacts.slot`) to release, because their tasks have been acknowledged.
     """
     args = [GROUP, consumer, count, queue.task_prefix, BATCH_BYTES, " ".join(map(str, siblings))]
@@ -232,7 +233,7 @@ def block(queues: Sequence[QueueKeys], consumer: str, block_ms: int) -> Command[
 
 @dataclass(frozen=True, slots=True)
 class Arrivals:
-    """The reply of `arrivals`: the tasks for a blocking read, which itself returns no messages."""
+    """The new tasks that an idle worker has received while it was blocked in ``XREADGROUP``."""
 
     at_ms: int
     """When the script ran, in Unix milliseconds by the server's clock."""

@@ -95,11 +95,7 @@ class DeadLetters:
         return cls(given.kind, namespace.queue(given.queue), also=also)
 
     def after(self, transitions: Sequence[Transition], queue: QueueKeys) -> list[Transition]:
-        """Returns the transitions, adding an ``on_dead_letter`` task to each that may cause a dead letter.
-
-        The script enqueues the added task only if the original task really ends, as when a task expires
-        instead of being retried.
-        """
+        """Returns the transitions, adding an ``on_dead_letter`` task to each that may cause a dead letter."""
         made: dict[str, Sequence[NextTask]] = {}  # caches the task for each group's callback
         followed: list[Transition] = []
         for transition in transitions:
@@ -113,6 +109,8 @@ class DeadLetters:
                     transition = transition._replace(
                         follow=self.withdrawn(queue, transition.task_id, *transition.withdrawal)
                     )
+                # For a requeue or retry, the script enqueues the added task only if the original task turns
+                # out to be cancelled, or expires.
                 case Requeued():
                     transition = transition._replace(
                         if_cancelled=self.withdrawn(queue, transition.task_id, CANCELLED, transition.message)

@@ -73,9 +73,9 @@ class Action(Enum):
     REQUEUE_UNSTARTED = "unstarted"
     """Requeues the task uncharged, because it had not started, as far as is known."""
     REQUEUE_UNCOUNTED = "restore"
-    """Requeues the task without counting towards `MAX_REQUEUES`.
+    """Requeues the task without counting towards `MAX_REQUEUES`, because the task is not to blame.
 
-    Another task or the supervisor has ended the worker.
+    It applies if another task has crashed the worker, or the supervisor has ended the worker.
     """
     CANCEL = "cancel"
     """Ends the task without another attempt, because its run was cancelled."""
@@ -96,9 +96,9 @@ class PendingEntry(NamedTuple):
     free_starts: bytes | None
     requeues: bytes | None
     cancel: bytes | None = None
-    """The task's hash field ``cancel``, which equals ``entry`` if this run was cancelled.
+    """The stream entry of the task's cancelled run; None if the task was not cancelled.
 
-    It is None if the task was not cancelled, or still has to clean up.
+    A cancelled task with a clean-up also has None, because it must run again to clean up.
     """
     trace: bytes | None = None
     """The task's W3C ``traceparent``; None if it has none."""
@@ -123,9 +123,9 @@ class Death:
     ran_s: Mapping[tuple[str, str], float] = field(default_factory=dict)
     """How many seconds each running task had run, keyed by queue name and entry."""
     senders: frozenset[tuple[str, str]] = frozenset()
-    """The queue and entry of each finished task whose only job was to send a message to Celery.
+    """The queue and entry of each task that the worker had completed by merely enqueueing a Celery task.
 
-    Such a run does not count as an attempt.
+    Schedules start Celery tasks in this way. Such a run does not count as an attempt.
     """
 
 
@@ -147,8 +147,12 @@ class Policy:
 How = Literal["succeeded", "sent", "crashed", "archived", "discarded", "cancelled", "requeued", "dropped"]
 """What became of a dead worker's task when it was settled.
 
-A ``crashed`` task is retried, a ``discarded`` task is deleted, and a ``dropped`` task was already gone.
-``sent`` is for `Death.senders`. ``requeued``, ``dropped`` and ``sent`` count as no attempt.
+- ``crashed``: it will be retried.
+- ``discarded``: it was deleted instead of archived.
+- ``dropped``: it was already gone.
+- ``sent``: it has succeeded, but its only job was to enqueue a Celery task.
+
+``requeued``, ``dropped`` and ``sent`` count as no attempt.
 """
 
 
@@ -162,12 +166,10 @@ class RecoveryDecision(NamedTuple):
 
 
 def due_action(row: PendingEntry, action: Action) -> Action:
-    """Returns the action to apply to a dead worker's entry: ``action``, with two exceptions.
+    """Returns the action to apply to a dead worker's entry, which is normally ``action``.
 
-    A cancelled run gets `Action.CANCEL`, unless it has succeeded.
-
-    After `MAX_REQUEUES` unexplained worker deaths, a task is charged instead of requeued. An unstarted task
-    is charged only if its message is huge or invalid.
+    A cancelled run gets `Action.CANCEL` instead, unless it has succeeded. A task that seems to crash one
+    worker after another gets `Action.CHARGE`.
     """
     if row.cancel == row.entry and action is not Action.COMPLETE:
         return Action.CANCEL

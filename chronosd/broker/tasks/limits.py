@@ -62,10 +62,10 @@ def _interval_us(rate: str | None) -> float:
 
 
 def count_startable(queue: QueueKeys, limit: Limit, *, only_if_behind: bool = False) -> Command[int]:
-    """Counts the pending tasks that a queue's limits allow to start now; 0 if it has no consumer group.
+    """Counts the pending tasks that a queue's limits allow to start now.
 
-    Args:
-        only_if_behind: return 0 if the workers already start tasks as fast as the rate limit allows.
+    The count is 0 if the queue has no consumer group. With ``only_if_behind``, it is also 0 while the workers
+    use the full rate limit.
     """
     words = [GROUP, *limit.words, int(only_if_behind)]
     return call("count_startable", (queue.stream, queue.rate, queue.keys), words, int)

@@ -107,16 +107,16 @@ class Trimmed:
     over: int
     """The number of tasks that were deleted early, because the set had more than ``keep`` tasks."""
     aged_members: tuple[str, ...] = ()
-    """The ids of old dead letters that the caller must delete, because their groups may have to end too.
+    """The ids of old dead letters that were not deleted yet, because they may be members of groups.
 
-    See ``admin.actions.trim_members``.
+    Pass them to ``admin.actions.trim_members``.
     """
     over_members: tuple[str, ...] = ()
-    """The ids of surplus dead letters that the caller must delete, as their groups may end too."""
+    """The ids of dead letters beyond the maximum number, not deleted yet as they may be group members."""
     is_partial: bool = False
-    """Whether another call should delete more completed tasks to reach their maximum number.
+    """Whether the call has deleted fewer completed tasks than it should, and has to be repeated.
 
-    The oldest tasks are found by sampling, and this call's sample had too few.
+    The script finds the oldest tasks by sampling, which can miss some.
     """
 
 
@@ -129,12 +129,12 @@ def count_trimmable(queue: QueueKeys, state: State, age_s: float | None, keep: i
 def trim(
     queue: QueueKeys, state: State, age_s: float | None, keep: int, limit: int = BATCH
 ) -> Command[Trimmed]:
-    """Deletes up to ``limit`` archived or completed tasks: first the old ones, then any surplus.
+    """Deletes up to ``limit`` archived or completed tasks that are too old or too many.
 
     Args:
-        age_s: how long archived tasks are kept; None for no limit. Pass 0 for completed tasks, which have
-            their own retention.
-        keep: how many of the newest tasks may remain; 0 for no limit. Completed tasks are chosen by sampling.
+        age_s: how long archived tasks are kept; None for no limit. For completed tasks, pass 0 to delete
+            those whose retention has ended.
+        keep: the maximum number of tasks to keep; 0 for no limit. The oldest tasks are deleted first.
     """
     age: Any = "" if age_s is None else round(age_s * 1000)
     args = [queue.task_prefix, int(state), age, keep, limit]

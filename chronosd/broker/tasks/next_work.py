@@ -11,10 +11,10 @@ from chronosd.config.schema import JanitorConfig
 
 
 class NextWork(NamedTuple):
-    """The time until a daemon next has work in a queue, and a few facts about the queue.
+    """Says when a daemon next has work in a queue (``in_s``), so that it need not poll until then.
 
-    All are valid until one of the queue's Redis keys is written. If ``in_s`` is 0, the facts may not have
-    been read, and are then False or empty.
+    Any write to the queue's Redis keys makes the answer stale. If the queue has work now, the other fields
+    may be left False or empty.
     """
 
     in_s: float

@@ -27,9 +27,9 @@ PAUSE_S: Final = 0.05
 """The pause before resending a command that the server has rejected temporarily."""
 
 _BRIEF_S: Final = 0.5
-"""A resend with a shorter timeout than this may time out even on a healthy server.
+"""The time that even a healthy server may need to answer a command.
 
-The error of the previous send is then reported instead.
+If a resent command times out sooner, the error of its previous attempt is reported instead of the timeout.
 """
 
 _callers: list[str] = []  # the callers without a call in progress; pop and append are atomic
@@ -54,7 +54,10 @@ def call_once(
 
 
 def take_caller() -> str:
-    """Returns an id for the key that will hold a call's receipt. No call in progress uses the same id."""
+    """Takes a caller id from the pool, or creates one, for a command that must take effect only once.
+
+    The id is part of the name of the Redis key that will hold the command's receipt.
+    """
     global _pid
     if _pid != os.getpid():
         _callers.clear()
@@ -66,10 +69,10 @@ def take_caller() -> str:
 
 
 def release_callers(commands: Iterable[Command[Any]]) -> None:
-    """Lets later calls reuse the receipt keys of these commands.
+    """Puts the caller ids of these commands back into the pool, so that later receipts reuse their keys.
 
-    Use it only for commands that were answered without a resend. A resent command may have a duplicate still
-    on its way, which would take effect again once its receipt is overwritten.
+    Use it only for commands that were answered without a resend. Otherwise a duplicate may still be on its
+    way, and only the receipt keeps it from taking effect.
     """
     for command in commands:
         if command.caller:
@@ -145,11 +148,7 @@ def resend_until_answered(
 
 
 def _latest(earlier: Any, answer: Any, timeout_s: float) -> Any:
-    """Returns the result to keep for a resent command: normally the new ``answer``.
-
-    The ``earlier`` error says more, and is kept, if the resend has timed out and either had very little time
-    (``timeout_s``) or followed an unconfirmed write.
-    """
+    """Returns the result to keep for a resent command: its new ``answer``, unless ``earlier`` says more."""
     is_unconfirmed = earlier is not None and str(earlier).startswith(NOT_CONFIRMED)
     if is_unconfirmed and isinstance(answer, BrokerRefused):  # the task is stored nevertheless
         return BrokerUnavailable(
@@ -157,6 +156,8 @@ def _latest(earlier: Any, answer: Any, timeout_s: float) -> Any:
         )
     if earlier is None or not isinstance(answer, BrokerUnavailable):
         return answer
+    # A timeout says less than the earlier error if the resend had very little time, or if that error reports
+    # an unconfirmed write.
     if (timeout_s >= _BRIEF_S and not is_unconfirmed) or not str(answer).endswith("timed out"):
         return answer
     earlier.maybe_enqueued |= answer.maybe_enqueued

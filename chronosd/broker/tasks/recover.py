@@ -56,8 +56,8 @@ def recover(
 
     Args:
         cursor: where to continue in the pending entries list.
-        own: the entries that this host's workers hold, mapped to their consumers. An outage can let their
-            leases expire too. If they are claimed, they are returned to their workers.
+        own: the entries of this host's live workers, mapped to their consumers. These entries stay with their
+            workers, even if an outage has let the leases expire.
         latest_at: the latest Unix time that the caller expects on the server's clock. A later time means that
             the clock has jumped, and nothing is taken over.
 

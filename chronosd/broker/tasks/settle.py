@@ -75,10 +75,7 @@ class Settled:
     ends: list[Ended] = field(default_factory=list, compare=False)
     """The attempts that the settlement has ended, for the log and the counters."""
     moved: dict[tuple[str, str], bool] = field(default_factory=dict, compare=False)
-    """For each pending entry, whether this settlement has applied its transition, keyed by queue and entry.
-
-    False means that another daemon had settled the entry first.
-    """
+    """For each (queue name, entry id), True if this daemon has settled it, or False if another was first."""
     by_queue: dict[str, int] = field(default_factory=dict, compare=False)
     """The number of settled entries in each queue."""
     errors: dict[str, BrokerError] = field(default_factory=dict)

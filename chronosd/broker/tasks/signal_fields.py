@@ -60,9 +60,9 @@ class SignalResult(NamedTuple):
     result: bytes
 
     def encode(self) -> bytes:
-        """Encodes a step's result together with the signal value's name and position, for the task's hash.
+        """Encodes a step's result for the task's hash, noting which value of which signal the step took.
 
-        The caller appends the suffix for the type of wait.
+        The caller appends `SIGNAL_MARK` for `Task.wait_for`, or `RACE_MARK` for `Task.first`.
         """
         return b"[%b,%d,%b]%b" % (orjson.dumps(self.signal), self.position, self.result, _RECEIPT_MARK)
 

@@ -27,9 +27,9 @@ In a healthy queue, no task is pending that long.
 
 
 class Waiting(NamedTuple):
-    """A page of the ids of queued tasks that may be members of workflow groups.
+    """A page of the ids of tasks that have yet to run, to be checked for membership in a group.
 
-    The caller keeps those groups from expiring before the tasks have run.
+    A group has a TTL, which must not run out while its members wait.
     """
 
     ids: list[str]
@@ -38,10 +38,9 @@ class Waiting(NamedTuple):
 
 
 def list_waiting(queue: QueueKeys, state: State, cursor: str, now: float) -> Command[Waiting]:
-    """Lists a page of the tasks in one state whose workflow groups may expire before the tasks have run.
+    """Lists a page of the waiting tasks in ``state``, so that `hold_groups` can extend their groups' TTLs.
 
-    The ids are only candidates. For PENDING, they are all tasks that have been in the stream for at least a
-    day. For a sorted set, they are the ids that look like those of group members.
+    Not every listed task belongs to a group. Pending tasks are listed only once they have waited for a day.
 
     Args:
         cursor: empty for the first page.
@@ -58,6 +57,7 @@ def list_waiting(queue: QueueKeys, state: State, cursor: str, now: float) -> Com
     if state is State.PENDING:
         until_ms = round((now - _LONG_S) * 1000)
         return redis_command("XRANGE", queue.stream, cursor or "-", until_ms, "COUNT", BATCH, parse=of_stream)
+    # The pattern matches the ids of members, such as GROUP:m0.
     return redis_command(
         "ZSCAN", queue.set_of(state), cursor or 0, "MATCH", "*:m[0-9]*", "COUNT", BATCH, parse=of_set
     )
