@@ -22,11 +22,14 @@ class Claims(NamedTuple):
     """The reply of `claim_checks`: the workflow records that this daemon is now to check."""
 
     scores: dict[str, str]
-    """A token for each workflow that this daemon is to check, keyed by id; pass it to `schedule_check`."""
+    """The ids of the workflows that this daemon has reserved for checking, each mapped to a token.
+
+    `schedule_check` needs the token to end the reservation.
+    """
     now: float
     """When the daemon reserved the workflow records for checking, in Unix seconds by the server's clock."""
     scheduled: int
-    """The total number of the queue's workflow records that have a check scheduled."""
+    """How many workflow records the queue's daemons have to check in total, now or later."""
 
 
 def claim_checks(queue: QueueKeys, most: int) -> Command[Claims]:
@@ -43,10 +46,12 @@ def claim_checks(queue: QueueKeys, most: int) -> Command[Claims]:
 
 
 def schedule_check(queue: QueueKeys, root: str, at: float | None, claim: str = "") -> Command[None]:
-    """Schedules the next check of the workflow record ``root``, no later than the Unix time ``at``.
+    """Schedules when a daemon next checks a workflow's record.
 
-    0 means at once, and None schedules none. After a check, pass the token from `claim_checks` as ``claim``,
-    to end this daemon's reservation of the record.
+    Args:
+        root: the workflow's id.
+        at: the latest Unix time for the check; 0 for at once. None adds no check.
+        claim: after a check, the token from `claim_checks`, to end this daemon's claim on the record.
     """
     return call("schedule_check", (queue.workflows,), [root, claim, "" if at is None else f"{at:.3f}"])
 

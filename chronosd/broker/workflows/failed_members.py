@@ -24,9 +24,9 @@ _PAGE: Final = 20  # each report repeats the callback, which may be long
 
 
 def report_failures(queue: QueueKeys) -> Operation[float | None]:
-    """Reports a page of a queue's dead letters to the groups that allow their members to fail.
+    """Tells groups with ``allow_failures`` about a batch of a queue's failed members, so that they continue.
 
-    Returns the seconds until the next call: 0 if more may be left, or None if none are. Raises BrokerError.
+    Returns 0 if it should be called again at once, and otherwise None. Raises BrokerError.
     """
     ids = yield from send(
         redis_command("SRANDMEMBER", queue.failed, _PAGE, parse=lambda ids: [*map(text, ids)])
@@ -50,9 +50,10 @@ def report_failures(queue: QueueKeys) -> Operation[float | None]:
 
 
 def report_failure(queue: QueueKeys, task_id: str, report: MemberDone | None) -> Command[None]:
-    """Tells a group that a member has failed, and removes the member from its queue's set ``failed``.
+    """Tells a group to continue without a failed member, and removes the member from the unreported failures.
 
-    If ``report`` is None, or the member is no longer archived, only the removal happens.
+    The group is not told if the member is no longer archived, or if ``report`` is None, as for an unreadable
+    message.
     """
     args = [task_id, *follow_words([report] if report else [])]
     return call("report_failure", (queue.failed, queue.task(task_id)), args)

@@ -18,15 +18,18 @@ from chronosd.broker.tasks.steps import Wait, note_field
 
 JOURNAL_NOTE: Final = note_field("journal")
 
+# Version 0.5 mistakes the journal for a step's error, and allows a task only 512 KiB of such errors.
 MAX_BYTES: Final = 32 * 1024
 """The size limit for the list of steps and waits that a sleeping task stores for operators.
 
-It is small because each sleep rewrites the list. A daemon of version 0.5 would also count the list towards
-its 512 KiB for step errors.
+It is small because each sleep rewrites the list.
 """
 
 _CHILD_BYTES: Final = 40
-"""The bytes that a task's journal needs per step, besides its name: a child's id and punctuation."""
+"""The bytes to reserve for each item in a task's stored list of steps, in addition to the step's name.
+
+They cover JSON punctuation, and the id of a child if the step starts one.
+"""
 
 _MAX_WAITS: Final = 20
 
@@ -63,9 +66,9 @@ class Journal(NamedTuple):
             return cls()
 
     def fields_after(self, calls: Sequence[str], waits: Mapping[str, Wait], now: float) -> dict[str, bytes]:
-        """Returns the hash fields that update this journal of steps and waits as a task goes to sleep.
+        """Returns the hash fields that show operators a task's steps and waits, as the task goes to sleep.
 
-        The result is empty if nothing changes.
+        The result is empty if nothing has changed.
 
         Args:
             calls: the names of the steps and waits that the attempt has called.
@@ -85,7 +88,6 @@ class Journal(NamedTuple):
     def waiting_since(self, names: Sequence[str]) -> float | None:
         """Returns since when the task has been sleeping in the waits ``names``, in Unix seconds.
 
-        Returns None if this journal lists none of them. That happens if an older chronosd, which keeps no
-        journal, has continued the task.
+        Returns None if none of these waits was recorded, as when an older version of chronosd began them.
         """
         return self.since if any(name == self.last or name in self.calls for name in names) else None

@@ -31,8 +31,8 @@ def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None
     A workflow without a record is found by searching the queues, which can miss tasks in a long queue.
 
     Args:
-        scan: whether to scan all Redis keys in that case. None scans unless the workflow has probably
-            finished, because its record is gone and the search found nothing.
+        scan: whether to scan all Redis keys for such missed tasks. By default, the scan is skipped only if
+            the workflow has probably finished.
     """
     if record := (yield from find_record(namespace, checked_workflow_id(any_id))):
         reading = yield from read_record(namespace, record, is_brief=False)
@@ -40,6 +40,7 @@ def read_workflow(namespace: Namespace, any_id: str, *, scan: bool | None = None
             return reading.workflow()
     search = yield from search_queues(namespace, any_id)
     if scan is None:
+        # A workflow has probably finished if it once had a record, and the search has found nothing.
         scan = bool(search.found.tasks or search.found.open_members) or not is_recorded(any_id)
     if scan and search.may_have_missed:
         search = yield from scan_keys(namespace, any_id)

@@ -19,10 +19,10 @@ _RERUN: Final = "rerun"
 
 
 def cancel_if_orphaned(namespace: Namespace, record: Record) -> Operation[bool]:
-    """Cancels a child workflow if it is marked as orphaned, and returns whether it was marked.
+    """Cancels a child workflow if it is an orphan: its parent has ended or restarted while waiting for it.
 
-    A child is marked if its parent ends, or is rerun from the start, while waiting for it. This function
-    removes the mark. It lets the child continue if an operator has rerun one of the child's tasks since.
+    The child is spared if an operator has rerun one of its tasks since. Either way, the mark that made it an
+    orphan is removed. Returns whether the child had that mark.
 
     Raises BrokerError; TaskActive if a task runs in chronos-go, in which case the mark stays.
     """

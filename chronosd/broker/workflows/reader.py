@@ -128,8 +128,11 @@ def read_results(
 ) -> Command[list[bytes | None]]:
     """Reads the results of tasks of the workflow ``root``, for as many of ``ids`` as fit into one reply.
 
-    The reply is a list. For an id in ``noted``, it has the base64 copy of the result from the workflow's
-    hash. For any other id, it has the task's message, which contains the result, or None if the task is gone.
+    Each item of the reply is a task's message, which contains the result, or None if the task is gone.
+
+    Args:
+        noted: the tasks that have left a copy of their result for a parent. Their items are that copy, in
+            base64.
     """
     words = [word for task_id in ids for word in (task_id[36:], "1" if task_id in noted else "")]
     return call("read_results", (queue.workflow(root),), [queue.task_prefix, root, BATCH_BYTES, *words])

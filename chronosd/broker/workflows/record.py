@@ -135,7 +135,10 @@ class Record:
 
     @classmethod
     def of_empty_group(cls, root: str) -> Self | None:
-        """Returns a stand-in record if ``root`` has the id prefix of an empty group; otherwise None."""
+        """Returns the record of a group without tasks, given its workflow id; None for any other id.
+
+        Such a record is never stored.
+        """
         return cls(root, "", (), [Stage(())], True, 0.0) if root.startswith(_EMPTY) else None
 
     @property
@@ -151,7 +154,7 @@ class Record:
     def checked_in(self) -> str:
         """The queue whose daemons check this workflow's record: its home or, for a child, its parent's queue.
 
-        A child's own queues may be served only by chronos-go, which checks no records.
+        A child's own queues might be served by chronos-go alone, which checks no records.
         """
         return self.parent.queue if self.parent else self.home
 

@@ -42,11 +42,11 @@ _TRIES: Final = 3  # queues are read one after another, and a chain may move to 
 
 
 def find_workflow(queue: QueueKeys, root: str, links: int = 0, record: str = "+") -> Command[list[Any]]:
-    """Searches one queue for the tasks, unfinished groups and follow-ups of the workflow ``root``.
+    """Searches one queue for a workflow's tasks, unfinished groups and follow-ups; ``root`` is its id.
 
     Args:
-        links: how many of the ids ``ROOT:0``, ``ROOT:1`` and so on to look up directly.
-        record: the id of the newest follow-up to read; see lua/find_workflow.lua.
+        links: how many of a chain's first links to look up directly by their ids.
+        record: a cursor for paging through the queue's follow-ups; ``+`` for the first page.
     """
     return call("find_workflow", (queue.stream, *queue.sets), [queue.task_prefix, root, links, record])
 
@@ -75,8 +75,10 @@ def search_queues(
 ) -> Operation[Search]:
     """Finds the tasks of a workflow that has no record, by searching all queues.
 
-    ``links`` is how many of the ids ``ROOT:0``, ``ROOT:1`` and so on to try, to find groups that have no
-    stored member. ``scanned`` has the tasks that `scan_keys` has found.
+    Args:
+        links: how many of a chain's first links to look up directly by their ids. This finds a group even
+            before its members are enqueued.
+        scanned: the tasks that `scan_keys` has already found.
     """
     for _ in range(_TRIES):
         search = Search(namespace, checked_workflow_id(any_id))

@@ -41,31 +41,30 @@ class Facts:
     """
     has_record: bool = True
     """Whether the workflow's record still exists; it may have expired or been flushed since it was found."""
+    # Recorded only for a child that stays in its parent's queue, and ends with a single task.
     has_finished: bool = False
-    """Whether the workflow's hash says that the workflow has succeeded, even if a task was rerun since.
+    """Whether the workflow is a child whose success has been recorded for its parent.
 
-    Only a child that stays in its parent's queue and ends with a single task records this.
+    It stays true if an operator reruns one of the child's tasks.
     """
     is_stopped: bool = False
     """Whether the whole workflow was cancelled."""
     has_follow_ups: bool = False
     """Whether a missing task may still be on its way to another cluster node, as an undelivered follow-up."""
     arrived: set[str] = field(default_factory=set)
-    """On a cluster, the ids of the tasks that had already been delivered to their node when they were read.
+    """On a cluster, the ids of the tasks that are known to have reached the node of their queue.
 
-    If such a task is missing, it has ended, and is not merely still on its way.
+    If such a task is not in ``states``, it has ended, and cannot still be on its way.
     """
     counted: Counter[int] = field(default_factory=Counter)
-    """The number of unfinished tasks in each large group, keyed by the group's index in `Record.stages`.
+    """How many unfinished tasks of each large group were only counted, to save reading each one's state.
 
-    A brief status only counts these tasks. They are absent from ``states``, so `Reading` may mislabel them as
-    ended.
+    The keys are the groups' positions in the workflow (`Record.stages`).
     """
     behind_counted: int = 0
     """How many tasks have yet to be enqueued in large groups whose members are chains.
 
-    A brief status does not read such chains task by task. `Reading` may therefore mislabel these tasks as
-    ended, and subtracts this number from the progress.
+    It covers only the groups whose tasks were counted instead of read one by one.
     """
 
 
@@ -87,7 +86,10 @@ class Reading:
         """The state of each task, as in `WorkflowPart.state`, keyed by task id."""
         self.blocked_by: list[PlannedTask] = []
         self.lost: list[PlannedTask] = []
-        """The tasks that were deleted or failed with ``discard``, and so block the workflow."""
+        """The cancelled or discarded tasks that keep the workflow from succeeding.
+
+        They make its state ``cancelled`` or ``failed``, unless that is ``running`` or ``blocked``.
+        """
         self._seen = facts.states.keys() | facts.notes.keys() | facts.arrived
         self._label_stages()
 
@@ -131,6 +133,7 @@ class Reading:
     @property
     def progress(self) -> Progress:
         """The number of the workflow's tasks that have succeeded, out of all its tasks."""
+        # Tasks that were only counted, and the later tasks of their chains, may be mislabelled as ended.
         done = sum(label in SUCCEEDED for label in self.labels.values()) - self.facts.counted.total()
         done -= 0 if self.facts.has_follow_ups else self.facts.behind_counted
         return Progress(max(done, 0), len(self.labels), "tasks", self.record.created_at)
@@ -187,7 +190,10 @@ class Reading:
             self.labels[task.id] = label
 
     def _behind(self, earlier: Iterable[str]) -> str:
-        """Infers the state of a task that is not stored from the states of the tasks just before it."""
+        """Infers the state of a workflow's task that is missing from Redis.
+
+        ``earlier`` has the states of the tasks that it directly follows.
+        """
         unfinished = set(earlier) - SUCCEEDED
         if not unfinished and not self.facts.has_follow_ups:
             return "ended"
@@ -196,14 +202,15 @@ class Reading:
         return "waiting" if unfinished else "pending"
 
     def _has_closed(self, stage: Stage, has_begun: bool, is_passed: bool) -> bool:
-        """Whether a group is over: its callback is enqueued or archived, whatever its members do now.
+        """Whether a group no longer waits for its members, because its callback is enqueued or archived.
 
-        ``has_begun`` means that the workflow has reached the group, and ``is_passed`` that later tasks have
-        begun. A group's set of members is deleted when the group is over, but can also expire, so its absence
-        is no proof.
+        Args:
+            has_begun: whether the workflow has reached the group.
+            is_passed: whether tasks after the group have begun.
         """
         if not stage.callback or not has_begun or stage.group_id in self.facts.open_groups:
             return False
+        # The group's set of members is gone. That alone proves nothing, because the set may have expired.
         if is_passed or stage.allows_failures:
             return True
         return any(self.facts.notes.get(task.id) == "deleted" for task in stage.tasks)
@@ -220,10 +227,10 @@ class Reading:
                 self.lost.append(task)
 
     def _ends(self, index: int, has_closed: bool) -> set[str]:
-        """Returns the states of the last tasks in ``record.stages[index]``, for which later tasks wait.
+        """Returns the states of the work that must end before the workflow's next task or group can start.
 
-        An unfinished group counts as ``waiting`` or ``cancelled``. If the group is over (``has_closed``), the
-        set is empty.
+        That work is the task or group at position ``index`` of the workflow. ``has_closed`` means that it is
+        a group that no longer waits for its members, so the result is empty.
         """
         stage = self.record.stages[index]
         if has_closed:

@@ -134,7 +134,10 @@ class FoundWorkflow:
 
 
 def _linked(after_id: str, links: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, Mapping[str, Any]]]:
-    """Yields the id and description of each task in ``links``, numbering them on from ``after_id``."""
+    """Yields the id and fields of each task in ``links``, the rest of a chain after the task ``after_id``.
+
+    For example, the task after ``CHAIN:1`` gets the id ``CHAIN:2``.
+    """
     chain_id, _, index = after_id.rpartition(":")
     for number, link in enumerate(links, int(index) + 1) if index.isdigit() else ():
         members = link.get("group") or ()

@@ -89,8 +89,8 @@ def send_signal(
 def read_signal(queue: QueueKeys, task_id: str, name: str, *, is_last: bool) -> Command[bytes | None]:
     """Reads the JSON of a task's signal; None if the signal has not arrived.
 
-    ``is_last`` marks the final read, after the wait has timed out. A missing signal is then stored and
-    returned as ``null``, so that a later signal is rejected as too late.
+    Pass ``is_last`` once the wait has timed out. If no signal has arrived, the result is then the JSON
+    ``null``, and later signals are rejected as too late.
     """
     return call("read_signal", (queue.task(task_id),), [signal_field(name), "1" if is_last else ""])
 
@@ -109,9 +109,10 @@ def read_next_signal(queue: QueueKeys, task_id: str, name: str, position: int) -
 
 
 def drop_signal(queue: QueueKeys, task_id: str, name: str, value: bytes, position: int = 1) -> Command[None]:
-    """Deletes a signal's value number ``position`` if it equals ``value``, so that a sender can replace it.
+    """Deletes a signal's value that the task has rejected, so that a new value can be sent. Idempotent.
 
-    Idempotent.
+    ``position`` says which of the signal's values to delete, from 1. Nothing is deleted unless it equals
+    ``value``.
     """
     return call("drop_signal", (queue.task(task_id),), [signal_field(name, position), value])
 
@@ -119,7 +120,8 @@ def drop_signal(queue: QueueKeys, task_id: str, name: str, value: bytes, positio
 def read_single_result(queue: QueueKeys, root: str) -> Command[bytes | None]:
     """Reads the JSON result of the child ``root``, if that child is a single task in its parent's queue.
 
-    Such a task normally leaves a copy of its result in Redis. Without that copy, the result is None.
+    Such a task normally leaves a copy of its result in Redis. Without that copy, or for any other child, the
+    result is None.
     """
 
     def parse(reply: Any) -> bytes | None:
