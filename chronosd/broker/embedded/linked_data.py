@@ -34,9 +34,10 @@ _CHUNK_BYTES = 1 << 20
 
 
 class LinkedData:
-    """Keeps the embedded server's data current in a directory that a deployment has moved away.
+    """Keeps the embedded server's latest data available to a deployment that is rolled back.
 
-    A rollback may return to that directory.
+    A deployment may rename the directory that holds the data. This class then hard-links the live data files
+    into the renamed directory.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -61,11 +62,9 @@ class LinkedData:
                 self.note_fd = _lock_note(self._folder)
 
     def adopt(self) -> None:
-        """Takes over the data after a rollback to a directory that a deployment had moved away.
+        """Takes over the embedded server's data after a rollback to an earlier deployment's directory.
 
-        That directory has only hard links to the previous server's files. They are copied into a new data
-        folder, and the previous server's data is marked as outdated. They are not renamed, because ``cp``
-        refuses to copy one directory over another that has the same files under the same names.
+        The data is copied into a new data folder, and the original is marked as outdated.
 
         Raises ChronosError if the data is outdated or in use. Raises OSError.
         """
@@ -75,6 +74,8 @@ class LinkedData:
             self.note_fd = _lock_note(links)
             if not all((links / name).exists() for name in listed_files(links, _NEXT_MANIFEST)):
                 raise _outdated_error(links)
+        # The hard links are copied, not renamed. A deployment may run `cp` from one directory over the other,
+        # and `cp` refuses to copy a file onto its own hard link.
         copy = links / "copy"
         copy.mkdir(exist_ok=True)
         try:
@@ -89,10 +90,9 @@ class LinkedData:
             shutil.rmtree(copy, ignore_errors=True)
 
     def mark_outdated(self, moved: Path | None) -> None:
-        """Marks the data in the server's former directories as outdated, so that no server uses it.
+        """Marks the data that deployments have moved away as outdated, so that no server starts on it.
 
-        ``moved`` is the data folder that a deployment has just moved away, if any. It is also renamed, so
-        that `link` can fill it with hard links. Raises OSError.
+        ``moved`` is the data folder that has just been moved, if any. Raises OSError.
         """
         self._write_note()
         if moved is None:
@@ -105,14 +105,15 @@ class LinkedData:
                 self.close()
                 _make_writable(moved.parent)
                 shutil.rmtree(moved.with_name(LINKS), ignore_errors=True)  # copied here after an earlier move
+                # Under this name, `link` replaces the folder's files with hard links.
                 moved.rename(moved.with_name(LINKS))
                 self._moved_fd = os.open(moved.parent, os.O_RDONLY | os.O_CLOEXEC)
 
     def link(self, current: Path) -> None:
-        """Gives the server's former directory hard links to the live data in ``current``, for a rollback.
+        """Updates the data in a directory that a deployment has moved away, in case the deployment is undone.
 
-        Call `mark_outdated` first. If the linking fails, the former directory keeps that mark, and no server
-        starts there.
+        Its files become hard links to the live files in ``current``. Call `mark_outdated` first, so that no
+        server starts on stale data if the linking fails.
         """
         if self._moved_fd is None:
             return

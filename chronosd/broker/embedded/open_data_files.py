@@ -91,10 +91,10 @@ class OpenDataFiles:
     def hold(self, folder: Path, pid: int | None = None) -> None:
         """Opens the append-only files in ``folder`` and keeps them open, so that they survive a deletion.
 
-        The files that were open before are closed, unless one of the new files is missing.
+        They replace the files that were open before. If any of them cannot be opened, nothing changes.
 
         Args:
-            pid: the pid of the running server, which must be writing to these files.
+            pid: the running server's pid. Nothing changes unless that server is writing to these files.
         """
         with suppress(OSError, ChronosError), ExitStack() as undo:
             folder_fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
