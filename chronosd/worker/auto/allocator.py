@@ -18,8 +18,7 @@ _M_ARENA_MAX = -8
 _KEPT_BYTES = 16 << 20
 """The free memory, in bytes, that glibc should keep for reuse until the next `trim`.
 
-Otherwise temporary arrays would fault their pages in repeatedly. glibc keeps twice the size of the largest
-mapped block that was ever freed, so `use_one_arena` frees a block of half this size.
+Otherwise temporary arrays would fault their pages in repeatedly.
 """
 _INTERVAL_S = 4.0
 _TRIMMING_SHARE = 0.005  # the largest share of a core that periodic trimming may use
@@ -33,7 +32,8 @@ def use_one_arena() -> None:
     is_chosen = "MALLOC_ARENA_MAX" in os.environ or "malloc.arena_max" in os.environ.get("GLIBC_TUNABLES", "")
     if not is_chosen and hasattr(libc(), "malloc_trim"):
         libc().mallopt(_M_ARENA_MAX, 1)
-        bytes(_KEPT_BYTES // 2)  # freed at once, which makes glibc keep twice this size
+        # This block is freed at once. glibc then keeps twice the size of the largest freed mapped block.
+        bytes(_KEPT_BYTES // 2)
 
 
 def trim() -> None:

@@ -35,10 +35,9 @@ beside one long computation, and keeps a core from idling between tasks.
 """
 
 _CROWD = 2.0
-"""How many cores one kind's tasks must demand beyond the worker's limit to count as an overload.
+"""How far one kind's tasks must exceed the worker's CPU limit, in cores, to count as an overload.
 
-The tasks then take several times as long as they would alone. The measured demand stops rising at 4 times the
-cores in use (see `_measure_speed`), so a much larger value would never be reached.
+With a limit of 1.5 cores, they must want 3.5 cores. They then take several times as long as they would alone.
 """
 
 _MAX_EXCESS = 3.0
@@ -52,10 +51,9 @@ compute. At first the two look the same.
 """
 
 _SPREAD_S = 0.5
-"""The period over which a very cheap task's expected CPU time is spread, to estimate its load.
+"""The assumed duration of a very cheap task, for estimating the share of a core that it needs.
 
-A task that needs 5 ms thus counts as 1 % of a core, so many such tasks can start at once. Costlier tasks may
-get a shorter period: see `_Kind.spread_s`.
+A task that needs 5 ms of CPU time thus counts as 1 % of a core, so many such tasks can start at once.
 """
 
 _MIN_SPREAD_S = 0.05
@@ -102,7 +100,7 @@ class Sample(NamedTuple):
     shared_s: float
     """The CPU time of threads that may work for any task, such as a native library's thread pool."""
     shared_children: int
-    """The number of runnable threads in those child processes that cannot be attributed to one task."""
+    """The number of runnable threads in child processes that all tasks share, such as a process pool."""
     tasks: Mapping[Hashable, Usage]
 
     @property
@@ -131,15 +129,15 @@ class _Kind:
 
     @property
     def spread_s(self) -> float:
-        """The period after its start within which a task is assumed to use its expected CPU time.
+        """The period in which a new task of this kind is assumed to use its expected CPU time.
 
-        A longer period lets more tasks run at once, at the same rate of starts. Within bounds, it is a third
-        of the tasks' recent duration. If 8 tasks only slow each other down, each thus counts as 3/8 of a
-        core, so next only 4 are admitted, and then 2.
+        For example, 50 ms of CPU time in a period of 200 ms count as a quarter of a core.
         """
         if self.cost_s < _BATCHED_S:
             return _SPREAD_S
         duration_s = self.cost_s * self.lasted_s / self.computed_s if self.computed_s > 0 else self.cost_s
+        # A longer period lets more tasks run at once, at the same rate of starts. If n tasks only slow each
+        # other down, each counts as 3/n of a core. A limit of 1.5 thus halves n, until two are left.
         return min(max(duration_s / 3, self.cost_s, _MIN_SPREAD_S), _SPREAD_S)
 
     @property
@@ -190,7 +188,9 @@ class _Task:
     def note(self, usage: Usage, shared_s: float, children: float) -> None:
         """Adds the task's CPU use since the last call to its total and to its moving averages.
 
-        ``shared_s`` and ``children`` are its part of the work of other threads and of child processes.
+        Args:
+            shared_s: extra CPU time, which helper threads have probably used for this task.
+            children: how many runnable threads in child processes probably work for this task.
         """
         span_s = max(usage.age_s - self.seen.age_s, 0.0)  # an application's tests may freeze the clock
         cpu_s = usage.cpu_s - self.seen.cpu_s + shared_s
@@ -206,16 +206,16 @@ class _Task:
     def estimate_demand(self, speed: float, *, is_gil_crowded: bool) -> float:
         """Returns the share of a core, from 0 to 1, that the task would use if nothing delayed it.
 
-        A polling loop counts as idle, or it could hold back the very task that it waits for.
-
         Args:
             speed: the share of a core that a computing task currently gets.
-            is_gil_crowded: short bursts of CPU use may come from waiting for the GIL, not from polling.
+            is_gil_crowded: whether the worker's tasks are competing for the GIL.
         """
         kind = self.kind
         wakes = self.recent_slices - self.recent_cpu_s * _PREEMPTIONS
+        # Waiting for the GIL looks like polling: both use the CPU in short bursts.
         waits_for_gil = is_gil_crowded and wakes < self.recent_s * _GIL_WAKES
         is_polling = self.runs_briefly and not waits_for_gil
+        # A polling loop counts as idle, or it could hold back the very task that it waits for.
         in_threads = 0.0 if is_polling else self.share / speed
         in_children = self.recent_children_s / max(self.recent_s, kind.spread_s)
         expected = kind.demand if self.seen.age_s < max(kind.cost_s, kind.spread_s) else 0.0
@@ -223,11 +223,9 @@ class _Task:
 
 
 def _is_gil_crowded(tasks: Sequence[_Task], sample: Sample) -> bool:
-    """Whether these tasks run in short bursts because they compete for the GIL, not because they sleep.
-
-    Competing tasks together fill a core. On a busy host they may get less, so it suffices that threads delay
-    each other, and that the bursts contain real work.
-    """
+    """Whether these tasks wake so often because they compete for the GIL, rather than because they poll."""
+    # Competing tasks together fill a core. On a busy host they may get less, so they also count as competing
+    # if threads delay each other, and the tasks use more CPU time than waking up takes.
     work_s = sum(task.recent_cpu_s - task.recent_slices * _WAKE_CPU_S for task in tasks)
     return sum(task.share for task in tasks) >= _SATURATED or (sample.is_saturated and work_s > 0)
 
@@ -235,15 +233,15 @@ def _is_gil_crowded(tasks: Sequence[_Task], sample: Sample) -> bool:
 class CpuBudget:
     """Decides which sync tasks one worker has CPU time for.
 
-    Queues are identified by their index, and tasks by any hashable object.
+    Queues are numbered from 0, and tasks are identified by any hashable object.
 
     Args:
         queues: the number of queues that the worker serves.
         cores: the worker's share of the host's CPUs, at least 1.
-        is_timed: given a queue, returns whether its tasks must start as soon as they are fetched.
+        is_timed: whether queue number n has a limit, such as a rate, that lets no fetched task wait.
         timeout_of: given a task, returns its timeout in seconds.
         costs: the CPU time of each kind, as earlier workers have learnt it; this worker updates it.
-        exempt: kinds that never add to the load, because the operator has chosen how many run at once.
+        exempt: kinds that the CPU limit ignores, because the operator has chosen how many run at once.
     """
 
     def __init__(
@@ -266,7 +264,7 @@ class CpuBudget:
         self._recent_s = self._recent_cpu_s = self._recent_queued_s = 0.0
         self._speed = 1.0
         self._demand = 0.0
-        """The cores that all running tasks want together, even those of kinds that ``load`` ignores."""
+        """The number of cores that the running tasks of all kinds would use if nothing delayed them."""
         self._fills_one_core = False
         """Whether the worker's threads have recently been CPU-bound on just one core, as under the GIL."""
         self.negligible: set[str] = set()
@@ -279,7 +277,7 @@ class CpuBudget:
         self.tasks_per_core = [1.0] * queues
         """For each queue, how many of its tasks are expected to fit on one core.
 
-        Each task that tries to start raises the number by one, but caps it at what fits of that task's kind.
+        The estimate rises slowly while the tasks are cheap, and drops at once with a CPU-bound task.
         """
 
     @property
@@ -296,20 +294,16 @@ class CpuBudget:
         return round(self._demand) if self._fills_one_core else 0
 
     def admits(self, queue: int, kind: str) -> bool:
-        """Whether there is CPU time for another task of this kind from this queue.
-
-        Normally the running tasks must demand fewer cores than ``limit``. There are three exceptions:
-
-        - A cheap or unknown kind gets half a core, unless the demand is far above the limit. The cheaper the
-          kind, the more excess is tolerated.
-        - A kind with no running task may exceed the limit by one core, because other tasks may wait for it.
-        - A task that must start at once, as under a rate limit, may also exceed the limit by one core.
-        """
+        """Whether there is CPU time for another task of this kind from this queue."""
         known, excess = self._kind(kind), self.load - self.limit
         is_brief = known.is_exempt or known.cost_s <= _UNKNOWN_S
         weight = 0.0 if known.is_exempt else known.cost_s / _SPREAD_S
+        # A cheap or unknown kind may use half a core even beyond the limit. The cheaper the kind, the more
+        # excess load is tolerated.
         if is_brief and known.load < _HEADROOM and excess * weight < _MAX_EXCESS:
             return True
+        # The limit is one core higher for a kind with no running task, because other tasks may wait for it,
+        # and for a task that must start at once, as under a rate limit.
         return excess < (1 if not known.running or self._is_timed(queue) else 0)
 
     def fetchable(self, queue: int) -> int:
@@ -332,9 +326,9 @@ class CpuBudget:
         return is_admitted
 
     def track(self, key: Hashable, queue: int, kind: str) -> None:
-        """Counts the task that ``key`` identifies as running, unless it is counted already.
+        """Counts a task as running, unless it is counted already. ``key`` is any object that identifies it.
 
-        Call it for every measured task before passing the measurement to `observe`.
+        A task must be counted before its CPU use is reported to `observe`.
         """
         if key not in self._tasks:
             known = self._kind(kind)
@@ -378,11 +372,7 @@ class CpuBudget:
         return self._kinds[name]
 
     def _share_out(self, sample: Sample) -> dict[_Kind, list[_Task]]:
-        """Records each task's CPU use from a sample, and returns the tasks grouped by kind.
-
-        The work of threads and processes that serve all tasks is divided among the tasks. A task's own child
-        processes count for its whole kind, because they may be a process pool that the whole kind uses.
-        """
+        """Records each task's CPU use from a sample, and returns the tasks grouped by kind."""
         by_kind: defaultdict[_Kind, list[_Task]] = defaultdict(list)
         children: defaultdict[_Kind, int] = defaultdict(int)
         for key, usage in sample.tasks.items():
@@ -392,18 +382,18 @@ class CpuBudget:
         expected = sum((kind.demand + _NEGLIGIBLE) * len(tasks) for kind, tasks in by_kind.items())
         for key, usage in sample.tasks.items():
             task = self._tasks[key]
+            # Shared threads and processes may work for any task, so their work is divided among all.
             part = (task.kind.demand + _NEGLIGIBLE) / expected
+            # A task's child processes may be a pool that its whole kind uses, so the kind shares them.
             of_kind = children[task.kind] / len(by_kind[task.kind])
             task.note(usage, sample.shared_s * part, of_kind + sample.shared_children * part)
         return by_kind
 
     def _learn_from_running(self, kind: _Kind, tasks: Sequence[_Task]) -> None:
-        """Updates a kind's average CPU time from its running tasks that have passed half their timeout.
-
-        Such tasks may be waiting for further tasks of their kind. If too high an estimate holds those back,
-        no task would end to correct the estimate.
-        """
+        """Updates a kind's average CPU time from its long-running tasks, without waiting for their end."""
         kind.oldest_s = max(task.seen.age_s for task in tasks)
+        # These tasks may be waiting for further tasks of their kind. Too high an average would keep those
+        # from starting, and no task would end to correct it.
         for task in tasks:
             if task.seen.age_s > task.timeout_s / 2 and not (task.is_learnt or self._is_crowded(kind)):
                 task.is_learnt = True
@@ -411,18 +401,20 @@ class CpuBudget:
         self._publish(kind)
 
     def _is_crowded(self, kind: _Kind) -> bool:
+        # The sum must stay below 4 per core in use, because `_measure_speed` makes the load level off there.
         return kind.load >= self.limit + _CROWD
 
     def _publish(self, kind: _Kind) -> None:
-        """Stores a kind's CPU time per task for other workers, and updates the set ``negligible``.
+        """Shares a kind's CPU time per task with other workers.
 
-        If the kind is overloading this worker, a higher, cautious value is stored. The overload may kill the
-        worker before it has measured the true value, and its replacement must not repeat the overload.
+        It also updates ``negligible``, the set of kinds that are too cheap to be checked at each start.
         """
         if kind.demand < _NEGLIGIBLE:
             self.negligible.add(kind.name)
         else:
             self.negligible.discard(kind.name)
+        # An overload may kill this worker before it has measured the true cost. A higher value keeps its
+        # replacement from repeating the overload.
         cautious_s = max(_UNKNOWN_S, kind.oldest_s / 2) if self._is_crowded(kind) else 0.0
         self._costs.set(kind.name, max(kind.cost_s, cautious_s))
 

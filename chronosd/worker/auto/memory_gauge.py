@@ -126,10 +126,10 @@ class MemoryGauge:
         return Use(private, private + unseen)
 
     def counted_by_siblings(self) -> int:
-        """Returns how many of this worker's bytes are shared pages that other workers already count.
+        """Returns the bytes to subtract from this worker's memory use before all workers are added up.
 
-        Some cgroups hide their usage, so the workers' memory is summed instead. Subtracting this result makes
-        a preloaded application count only once. It is 0 if no such sum is needed.
+        Shared pages, such as a preloaded application, then count only once. The result is 0 unless a cgroup
+        hides its usage, because only then is the sum needed.
         """
         if self._proc is not None:
             self._refresh(self._proc)
@@ -154,9 +154,9 @@ class MemoryGauge:
             self._read_sharing(proc)
 
     def _read_sharing(self, proc: Proc) -> None:
-        """Computes how many of this process's shared bytes are already included in its siblings' memory use.
+        """Measures the memory that this worker shares with its siblings, and stores the siblings' part.
 
-        Other pools do not affect the result. The cost grows with the size of the process.
+        This is slow in a large process.
         """
         if any(self._is_fork(proc, child) for child in _children(proc, "self")):
             return  # the forked child would be mistaken for a worker
@@ -167,7 +167,8 @@ class MemoryGauge:
         if not self._may_share:
             self._of_siblings = 0
             return
-        # The kernel divides among n workers and their template: of_others = shared * n / (n + 1).
+        # The kernel divides among n workers and their template: of_others = shared * n / (n + 1). Other pools
+        # have no effect.
         own_part = min(max(shared / of_others - 1, 0.0), 1.0)  # 1 / n
         self._of_siblings = int(min(shared * (1 - own_part), of_others))
 

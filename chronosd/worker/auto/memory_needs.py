@@ -49,27 +49,27 @@ _PER_TASK_AFTER_KILL = 0.997
 The decay is slow, because the kill may have come from rare large tasks that happened to run together.
 """
 _MAX_CORRECTION = 3
-"""The most memory that is reassigned from other kinds to an ended task, as a multiple of its estimate.
+"""A cap on corrections to an ended task's estimated memory, as a multiple of that estimate.
 
-The cap is needed because other tasks may have freed memory just when a small task ended.
+If more memory is freed than expected when a task ends, the task was probably larger than estimated. The
+correction is capped because other tasks may have freed memory at the same time.
 """
 _UNCHANGED = 1.25
 _MIN_STEADY_S = 2.0
 _FADING_S = 4.0
-"""The half-life of a kind's memory estimates while none of its tasks ends or allocates more.
+"""The half-life of a kind's memory estimates while its tasks keep running without allocating more.
 
-Lower estimates let more tasks start. In 512 MiB, 64 small, endless tasks of a new kind start within 20 s.
+Such tasks may be smaller than estimated, and lower estimates let more of them start.
 """
 _LEFTOVER_S = 10.0
-"""The half-life with which a kind's estimates forget the memory that its ended tasks did not free.
+"""The half-life of the memory that is still counted for a kind after its tasks have ended.
 
-It applies only if the allocator regularly returns its free blocks to the system. What remains is then
-probably a cache, which is not part of each task's size.
+Memory that stays allocated for long is probably a cache, and not part of each task's size.
 """
 _AFTER_KILL_S = 60.0
-"""A cap on how long an out-of-memory kill keeps a kind's memory estimates from decaying.
+"""The usual cap on how long a kind's memory estimates stay raised after an out-of-memory kill.
 
-Repeated kills can exceed this value, because the cap is at least four times the kind's previous such time.
+The cap is higher for a kind with long tasks or repeated kills.
 """
 
 
@@ -110,10 +110,10 @@ class MemoryNeed:
     guess: float
     share: float
     steady_s: float
-    """How long the kind may run without any task ending, before its memory estimates begin to decay."""
+    """The time within which one of the kind's running tasks is expected to end."""
     peak: float = 0.0
     peak_kept: float = _PER_TASK
-    """The factor by which ``peak``, the estimated memory of a large task, decays whenever a task ends."""
+    """The fraction of a kind's peak memory estimate that is kept whenever one of its tasks ends."""
     spread: _Spread = field(default_factory=_Spread)
     largest: float = 0.0
     """The largest memory per task that this worker has measured. The next worker begins with this value."""
@@ -142,9 +142,7 @@ class MemoryNeed:
 
     @property
     def size(self) -> float:
-        """The estimated bytes per task of the kind: the measured size, or an initial guess if
-        that is larger.
-        """
+        """The estimated bytes per task of the kind: the measured or the guessed size, whichever is larger."""
         return max(self.guess, self.share, self.peak, _LEAST)
 
     @property
@@ -158,11 +156,9 @@ class MemoryNeed:
 
     @property
     def may_be_shared(self) -> bool:
-        """Whether the kind's memory may be shared by all its tasks, like a loaded model.
-
-        That is suspected if the running tasks together hold only about as much as one earlier task left
-        allocated, and are not expected to allocate much more.
-        """
+        """Whether the kind's tasks may all share one large allocation, such as a loaded model."""
+        # The sign: one earlier task left about as much allocated as all running tasks now hold together, and
+        # they are not expected to allocate much more.
         is_unchanged = self.left_alone / 2 < self.held < _UNCHANGED * self.left_alone - self.peak
         return is_unchanged and self.pending(self.size) < self.size / 2
 
@@ -197,27 +193,26 @@ class MemoryNeed:
     def note_end(self, age_s: float, now: float) -> None:
         """Records when a task ended and how long it took, to learn the kind's usual duration.
 
-        It does not lower ``running``: `remove_tasks` does so when the memory is next measured.
+        The task still counts as running until the worker next measures its memory.
         """
         self.changed_at = now
         self.steady_s = max(2 * age_s, _PER_TASK * self.steady_s, _MIN_STEADY_S)
 
     def note_held(self) -> None:
-        """Raises the kind's estimates of memory per task, if its tasks now hold more than that on average."""
+        """Increases the kind's memory estimates to the average that its tasks now hold, if that is higher."""
         self.most_held = max(self.most_held, self.held)
         average = self.held / self.running if self.running else self._next_leftover
         self.share = max(self.share, average)
         self.largest = max(self.largest, average)
 
     def remove_tasks(self, count: int, released: float, of_others: float) -> None:
-        """Stops counting ``count`` ended tasks, and learns their size from the memory that they have freed.
+        """Stops counting ``count`` ended tasks, and learns their size from the memory that was freed.
 
-        Only the worker's total memory is measured, so the caller divides each fall among the kinds.
+        The caller must guess which kinds have freed memory, because only the worker's total is measured.
 
         Args:
-            released: the freed bytes that were counted for this kind. They are already subtracted from
-                ``held``.
-            of_others: freed bytes that were counted for other kinds, but probably belonged to these tasks.
+            released: this kind's freed bytes, already subtracted from its total, ``held``.
+            of_others: bytes that seemed to be other kinds', but were probably freed by these tasks.
         """
         released_earlier = min(self.most_held - self.held, self.share)
         average = (self.held + released) / self.running
@@ -242,21 +237,23 @@ class MemoryNeed:
         self.most_held, self.has_ended = self.held, True
 
     def distrust_share(self) -> None:
-        """Keeps the kind's average memory per task only as a guess.
+        """Downgrades the kind's average memory per task from a measurement to a guess.
 
-        Only the worker's total is measured, so that memory may belong to another kind.
+        Call it if the measured memory may have been another kind's. Decisions that use only measurements then
+        ignore the value.
         """
         self.guess, self.share = max(self.guess, self.share), 0.0
 
     def fade(self, span_s: float, now: float) -> None:
-        """Applies ``span_s`` seconds of decay to the kind's memory estimates.
+        """Lowers the kind's memory estimates if its tasks run unusually long without allocating more.
 
-        It does nothing if a task has recently ended, or the memory per task is still rising.
+        ``span_s`` is the time since the worker last measured its memory.
         """
         if self.largest > 1.05 * self.grown_to + MIB:
             self.grown_to, self.grown_at = self.largest, now
         fading_s = min(span_s, now - self.changed_at - self.steady_s, now - self.grown_at - _MIN_STEADY_S)
         if self.running and fading_s > 0:
+            # At this rate, 64 small, endless tasks of a new kind start within 20 s in 512 MiB.
             kept = 0.5 ** (fading_s / _FADING_S)
             self.guess *= kept
             self.share *= kept
@@ -295,15 +292,18 @@ class MemoryNeeds:
     def distrust(self, killed: Reservation, *, for_memory: bool, free: int) -> None:
         """Raises the memory estimates of the kinds that were running in a killed worker.
 
-        After a kill for lack of memory, each task is assumed to need half of the ``free`` bytes, so only one
-        task of each kind starts. Tasks may allocate late, so the estimate stays high until a task has ended,
-        or has run longer than the killed tasks did.
+        Args:
+            killed: that worker's last report, which lists its running kinds.
+            for_memory: whether it ran out of memory. Each of those kinds then runs only one task at first.
+            free: the bytes that are free now.
         """
         for key, age_s in killed.kinds.items():
             need = self._of_key(key)
+            # With the safety margin, only one task fits if each needs half of the free memory.
             need.guess = max(need.guess, UNKNOWN, free / 2 if for_memory else 0.0)
             if for_memory:
                 need.peak_kept = _PER_TASK_AFTER_KILL
+                # Tasks may allocate late, so keep the estimate until one ends or outlasts the killed tasks.
                 longest_s = max(_AFTER_KILL_S, 4 * need.steady_s)
                 need.steady_s = max(need.steady_s, min(2 * age_s + _MIN_STEADY_S, longest_s))
             self._store(need)
@@ -358,10 +358,10 @@ class MemoryNeeds:
     def _share_fall(
         self, size: float, ended: Mapping[MemoryNeed, int]
     ) -> tuple[dict[MemoryNeed, float], float]:
-        """Decides which kinds have freed ``size`` bytes, and lowers the memory that is counted for them.
+        """Divides a drop of ``size`` bytes in the worker's memory among the kinds that probably freed them.
 
-        ``ended`` has the number of tasks that have just ended, by kind. Returns a pair: the bytes that each
-        of those kinds has freed, and the total that all other kinds have freed.
+        ``ended`` counts the tasks that have just ended, by kind. Returns the bytes that were subtracted from
+        each of those kinds, and from all other kinds together.
         """
         before = {need: need.held for need in ended}
         others = self.active - ended.keys()

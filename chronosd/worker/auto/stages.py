@@ -25,7 +25,7 @@ def stage_of(run: Run) -> str:
 
 
 def stages_of(kind: str) -> list[str]:
-    """Returns every name that `stage_of` can give to an attempt of this kind."""
+    """Returns the names under which a kind's resource use is estimated, one per number of stored steps."""
     return [_name(kind, number) for number in range(_LAST_STAGE + 1)]
 
 
