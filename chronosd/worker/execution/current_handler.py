@@ -13,13 +13,13 @@ _CURRENT = int(Cell.CURRENT)
 
 @types.coroutine
 def stepped(coroutine: Any, cells: memoryview[int], mark: int) -> Generator[Any, Any, Any]:
-    """Awaits a handler's coroutine, and shows on the board whenever the coroutine is executing.
+    """Awaits a handler's coroutine, and names its run on the board whenever the coroutine is executing.
 
     This tells the supervisor which task blocks the event loop or has crashed the process.
 
     Args:
-        cells: the board's cells. The caller must clear `Cell.CURRENT` after the coroutine has ended.
-        mark: the value for that cell, which is the run's row plus 1.
+        cells: the board's array of integers. The caller must clear ``cells[Cell.CURRENT]`` afterwards.
+        mark: the value to store there, which is the run's row plus 1.
     """
     resume, value = coroutine.send, None
     while True:

@@ -42,7 +42,7 @@ class DefaultPool(ThreadPoolExecutor):
         """The unfinished calls in this thread pool, keyed by the task that has submitted them."""
         self._when_returned: dict[Task[Any], Callable[[], None]] = {}
         self._abandoned: dict[Future[Any], tuple[float, Task[Any]]] = {}
-        """The ``to_thread`` calls that have outlived their task, with its monotonic deadline and the task."""
+        """Maps each ``to_thread`` call that has outlived its task to (monotonic deadline, task)."""
 
     def submit(self, fn: Callable[..., R], /, *args: Any, **kwargs: Any) -> Future[R]:
         """Calls a function in a thread, on behalf of the current task."""

@@ -26,7 +26,7 @@ owns_backends = ContextVar("chronosd_owns_backends", default=False)
 imported_values: ContextVar[tuple[Any, ...]] = ContextVar("chronosd_imported_values", default=())
 """The values that the application has stored in any asgiref ``Local`` during import and start-up.
 
-Django keeps its cache backends there. Any other backend was created by a task, and may be closed after it.
+A Django cache backend that is not among them was created by a task, and may be closed when that task ends.
 """
 
 _BACKENDS = ("django.core.cache.backends.base.BaseCache", "django.tasks.backends.base.BaseTaskBackend")

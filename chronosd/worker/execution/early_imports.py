@@ -71,9 +71,9 @@ class _Renewal:
             for name, original in gevent.monkey.saved.get(source, {}).items()
             if callable(original) and hasattr(sys.modules[source], name)
         }
-        """Each object seen so far and its gevent counterpart (or itself), keyed by the object's id.
+        """A cache of pairs (original object, gevent's replacement or the original), keyed by the id.
 
-        The object is kept, so that its id is not reused.
+        Keeping the original prevents reuse of its id.
         """
         self._has_threads = threading.active_count() > 1
         """Whether other threads are running, as under the launcher ``opentelemetry-instrument``.

@@ -57,8 +57,9 @@ def outcome_of_error(run: Run, task: Task[Any], error: BaseException) -> Outcome
 
 
 def outcome_before_steps(run: Run) -> Outcome:
-    """Returns `CANCELLED` for a cancelled run that has reached no step, or `CLEANS_UP` if it has
-    a clean-up.
+    """Returns the outcome of a run whose task is cancelled before this attempt reaches a step.
+
+    The task ends as cancelled, unless an earlier attempt has noted that it must run again to clean up.
     """
     return CLEANS_UP if has_clean_up(run.stored or {}) else CANCELLED
 
@@ -66,24 +67,24 @@ def outcome_before_steps(run: Run) -> Outcome:
 def survives_cancellation(run: Run, outcome: Outcome | None) -> bool:
     """Whether a sync handler's outcome is kept although its task was cancelled while the handler ran.
 
-    A success is kept. A sleep and `CLEANS_UP` are kept too, because Redis applies the cancellation when it
-    stores them.
+    For example, a success is kept, but a failure is not.
     """
     if run.adapted and run.adapted.stopped:
         return True  # it has no outcome: another worker reports it
+    # Redis applies the cancellation itself when it stores a sleep or `CLEANS_UP`.
     return isinstance(outcome, Succeeded | Sleeping | Reported) or outcome is CLEANS_UP
 
 
 def _outcome_of_request(run: Run, task: Task[Any], frozen: Outcome | None) -> Outcome:
     """Returns the outcome of a handler that has raised after its task was cancelled.
 
-    That is `CANCELLED`, or `CLEANS_UP` if the task needs another attempt to clean up. But if ``frozen``, the
-    outcome that its steps have decided, is a resumable sleep, that is returned. lua/retry.lua stores the
-    sleep, and then cancels the task.
+    The task ends as cancelled, or gets another attempt if it has to clean up. ``frozen`` is the outcome that
+    the task's steps have already decided, such as a sleep, if any.
     """
     if not isinstance(task.stored, Steps):
         return outcome_before_steps(run)
-    if isinstance(frozen, Sleeping) and ASLEEP_NOTE in frozen.notes:  # it can be resumed from this sleep
+    # Store the sleep, so that the task can be resumed from it. lua/retry.lua then cancels the task.
+    if isinstance(frozen, Sleeping) and ASLEEP_NOTE in frozen.notes:
         return frozen
     return CLEANS_UP if task.stored.ledger.clean_up.is_owed else CANCELLED
 

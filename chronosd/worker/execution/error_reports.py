@@ -61,11 +61,11 @@ def report_if_final(run: Run, outcome: Outcome | None, error: BaseException | No
 
 
 def report_overruns(runs: Iterable[Run], config: Config) -> None:
-    """Reports the sync tasks that are about to be killed for their timeout, and will not be retried.
+    """Tells ``logging`` and Sentry of sync tasks that are about to be killed for exceeding their timeout.
 
-    The report goes to ``logging`` and Sentry half-way through ``kill_grace``, because it needs time to leave
-    the process.
+    A task is reported only if it will not be retried.
     """
+    # Half of kill_grace remains, so that the report can leave the process before the kill.
     limit_at = time.monotonic() - config.kill_grace / 2
     for run in runs:
         if run.handler.is_async or run.is_reported or not run.started_ns:

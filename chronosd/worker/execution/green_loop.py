@@ -38,9 +38,9 @@ class GreenSelector(gevent.monkey.get_original("selectors", "DefaultSelector")):
         super().__init__()
         self._on_pause = on_pause
         self.pause_s = 0.0
-        """How long other greenlets have just blocked the event loop, in seconds.
+        """The length of the last pause in which other greenlets blocked the event loop, in seconds.
 
-        After such a pause, the loop briefly runs without yielding to them. The value then returns to 0.
+        It is reset to 0 once the loop has had time to catch up.
         """
         self.successor: gevent.Greenlet | None = None
         """A greenlet that is about to call its handler, and runs first when the event loop next yields."""

@@ -16,10 +16,10 @@ from chronosd.worker.execution import flask_context, forks, sentry
 
 
 class Integrations:
-    """The hooks around each attempt that manage Flask's context, Sentry's scope and forked children.
+    """The hooks that the executor calls around each attempt.
 
-    Args:
-        is_in_process: the worker runs in the application's process, and recognizes a fork by its pid.
+    They give the attempt its own Flask context and Sentry scope, and end a forked child that leaves the
+    handler. ``is_in_process`` means that the worker runs in the application's process.
     """
 
     def __init__(self, *, is_in_process: bool) -> None:

@@ -98,7 +98,7 @@ class Run:
     defaults: str = ""
     """The names of the arguments that the producer filled in from defaults, separated by spaces.
 
-    In a workflow each name has a checksum: see :mod:`chronosd.handlers.defaults`.
+    The tasks of a workflow use a longer format: see :mod:`chronosd.handlers.defaults`.
     """
     requeues: int = 0
     has_overrun: bool = False
@@ -114,10 +114,10 @@ class Run:
     is_cleaning_up: bool = False
     """Whether the task was cancelled during a step, and is cleaning up in this same attempt.
 
-    The field ``cancelled`` is cleared meanwhile, since a timeout or a drain may still stop the clean-up.
+    Meanwhile the field ``cancelled`` is None, unless a timeout or a drain stops the clean-up too.
     """
     opened: ref[Steps] | None = None
-    """A weak reference to a sync handler's `Steps`, from its first step until its timeout is handled."""
+    """A weak reference to a sync handler's `Steps`, if any, so that they can be told once of a timeout."""
     is_reported: bool = False
     """Whether the task's failure has already been reported to the application's ``logging`` and Sentry."""
     dropped: bool = False

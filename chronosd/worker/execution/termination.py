@@ -23,7 +23,10 @@ from chronosd.linux import IS_UNIX
 _LOOP_S = 1.0
 """How long a failed handler's thread waits for the event loop to handle any pending SIGTERM."""
 _SENDER_S = 0.5
-"""How long to wait for the worker's SIGTERM, in case a platform has signalled a subprocess first."""
+"""How long a failed attempt waits for the worker to get SIGTERM, if a subprocess has died of it.
+
+A service manager that stops all processes may signal the subprocess before the worker.
+"""
 _POLL_S = 0.005
 _DIED_OF_SIGTERM = (-signal.SIGTERM, 128 + signal.SIGTERM)
 """The return codes that show a death by SIGTERM: directly, and as a shell reports it."""
@@ -56,27 +59,28 @@ def watch(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def explains(error: BaseException, *, may_retry: bool) -> bool:
-    """Whether a handler may have failed only because the platform, such as systemd, is stopping everything.
+    """Whether a handler may have failed only because a SIGTERM to all processes killed its subprocess.
 
-    The sign is that the worker itself has received SIGTERM. In a thread, this function may block briefly to
-    wait for that signal. On an event loop it cannot, so await `expect_signal` first. The result is always
-    False for `SkipRetry` and `RetryIn`.
+    That is assumed only if the worker has started a subprocess, and has received SIGTERM itself. A caller in
+    a thread may be blocked briefly, in case the signal is on its way. An async caller must await
+    `expect_signal` first.
 
     Args:
-        may_retry: whether the task's options allow a retry. If not, ``error`` must also show that a
-            subprocess died of SIGTERM.
+        may_retry: whether the task's options allow a retry. If not, a guess is not enough: ``error`` must
+            show that a subprocess died of SIGTERM.
     """
     if not (may_retry or _names_sigterm(error)) or not _has_started_processes():
         return False
     if not _has_arrived:
         _wait_for_signal(error)
+    # `SkipRetry` and `RetryIn` never count.
     return _has_arrived and isinstance(from_exception(error), Failed)
 
 
 async def expect_signal(error: BaseException) -> None:
     """Waits briefly for SIGTERM, if ``error`` shows that a subprocess has died of that signal.
 
-    If the worker gets it too, the platform is stopping all processes, and the task is not at fault.
+    If the worker gets it too, all processes are probably being stopped, and the task is not at fault.
     Cancelling the calling asyncio task ends the wait without raising.
     """
     if _has_arrived or not _names_sigterm(error):

@@ -33,7 +33,7 @@ class ValueOutcomes:
 
     def __init__(self) -> None:
         self.max_payload = 0
-        """The setting ``max_payload``. A value above 1 MiB also raises the size limit of results."""
+        """The setting ``max_payload``. If it is above 1 MiB, results may also be larger than 1 MiB."""
         self.makes_previews = False
         """Whether a short preview of each result is stored in `Run.result_text`, for the history."""
         self._checked_kinds: set[str] = set()
