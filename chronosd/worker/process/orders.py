@@ -80,14 +80,14 @@ def note_awake(worker: WorkerState, names: Collection[str] | None, number: int) 
 def lose_entries(worker: WorkerState, entries: NamedEntries, *, was_fresh: bool) -> None:
     """Drops the runs whose leases are lost: async handlers are cancelled, and outcomes are not written.
 
-    ``was_fresh`` means that the leases had not expired, so Redis itself may have lost data. In that case, a
-    started run is dropped only if its task still exists, since otherwise no worker could repeat it.
+    ``was_fresh`` means that the leases vanished before they expired, which suggests that Redis has lost data.
     """
     running: list[Run] = []
     for key, run in _find(worker, entries):
         if run is None:
             stop_reading(worker, key)
         elif was_fresh and run.started_ns:
+            # It may continue if its task is gone too, since no other worker can then repeat it.
             running.append(run)
         else:
             lose(worker, run)

@@ -84,12 +84,9 @@ class OutboxThread:
         self._stopped.set()
 
     async def wait_closed(self) -> None:
-        """Waits briefly, after `stop`, for the outbox thread to disconnect from async databases.
-
-        An open connection may keep the application's database pool from closing, or the process from ending.
-        If the worker is very young, the thread first gets time for one pass: see `_FIRST_PASS_S`.
-        """
+        """Gives the outbox thread a short time to finish its work and disconnect. Call it after `stop`."""
         await self._join(self._first_pass_until)
+        # An open async connection may keep the application's pool from closing, or the process from ending.
         if any(relay.is_async for relay in self._relays.values()):
             await self._join(time.monotonic() + _CLOSE_S)
 

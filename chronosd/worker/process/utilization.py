@@ -20,9 +20,7 @@ class UtilizationMeter:
     def percent(self) -> int:
         """Returns how busy the worker's CPU is, in percent, for the autoscaler.
 
-        This is the share of one core used since the last call, or the governor's estimate if that is higher.
-        It is 100 while a task must run alone. The estimate may omit tasks with a ``max_in_flight`` or an
-        ordered key, so it is also 100 if such a task runs in a CPU-bound worker.
+        This is normally the share of one core used since the last call, or the governor's estimate if higher.
         """
         worker, cpu_s, now = self._worker, time.process_time(), time.monotonic()
         of_core = (cpu_s - self._cpu_s) / max(now - self._measured_at, 0.1)  # the first call follows at once
