@@ -27,7 +27,7 @@ class Buffer:
         That function assigns the attribute directly, for speed, because it does so for every task.
         """
         self.wakes_when_empty = False
-        """Whether ended runs leave the worker's loop asleep until the buffer is empty.
+        """Whether to wake the worker's loop only when the buffer is empty, instead of whenever a run ends.
 
         The next cycle can then acknowledge and fetch many tasks at once.
         """

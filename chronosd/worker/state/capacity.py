@@ -44,7 +44,7 @@ class Capacity:
         self.starts_left += 1
 
     def occupy(self) -> None:
-        """Counts a run as active although it ends without starting, to balance the coming call of `end`."""
+        """Takes a slot for a run that is cancelled before its start, since finishing it frees a slot."""
         self.active += 1
 
     def end(self) -> None:

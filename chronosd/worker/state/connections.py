@@ -41,7 +41,7 @@ class Confirmations:
             self.task = start()
 
     def take(self) -> Storing:
-        """Removes and returns the oldest item of ``waiting``: the step results from one write of one run."""
+        """Removes and returns the step results that are next in line for confirmation, all of one run."""
         return self.waiting.popleft()
 
     def retry(self, results: Iterable[Storing]) -> None:

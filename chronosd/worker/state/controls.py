@@ -57,16 +57,18 @@ class QueueControls:
         return (limit is not None and limit.interval_us > 0) or queue in self.key_limited
 
     def defer_yield(self, queue: int, now: float) -> None:
-        """Keeps `refill` from giving a ``max_in_flight`` slot to other workers, for another `YIELD_S`."""
+        """Restarts the timer after which the worker passes one ``max_in_flight`` slot on to other workers."""
         self._yield_at[queue] = now + YIELD_S
 
     def refill(self, queue: int, max_in_flight: int, *, ended: int, left: int, now: float) -> int:
-        """Returns how many tasks to fetch in place of ``ended`` tasks, in a queue with ``max_in_flight``.
+        """Returns how many new tasks the worker may fetch from a queue with ``max_in_flight``.
 
-        ``left`` is the number of the queue's tasks that the worker still holds. One worker must not keep all
-        slots during a backlog, so it holds at most the limit divided by the number of workers. Every
-        `YIELD_S` it also gives up one slot. The supervisor offers the unused slots to other workers.
+        Args:
+            ended: how many of the queue's tasks have just ended in this worker.
+            left: how many of the queue's tasks the worker still holds.
         """
+        # One worker must not keep all slots during a backlog, so it takes at most an equal share, and now and
+        # then gives up a slot. The supervisor offers the unused slots to other workers.
         count = min(ended, -(-max_in_flight // self._workers) - left)
         if now >= self._yield_at[queue]:
             self.defer_yield(queue, now)

@@ -113,9 +113,9 @@ class Entries:
                     self._tally.count(unrunnable.counter)
 
     def refused(self, queue: int, entries: Iterable[bytes]) -> None:
-        """Frees the board rows of tasks that cannot run, after Redis has rejected the write that ends them.
+        """Frees the board rows of tasks that cannot run, although Redis has rejected their acknowledgement.
 
-        The error may last, as when a key has the wrong type. A queue full of undecodable messages would then
+        An example is a task whose message cannot be decoded. If the error lasts, such tasks would otherwise
         fill the board, and keep all other tasks from running.
         """
         for entry in entries if self.unrunnable else ():

@@ -74,7 +74,10 @@ class Inbox:
         self.requested += count
 
     def end_request(self, count: int) -> None:
-        """Undoes `request`. Call it just before the reply to that fetch is handled."""
+        """Stops counting ``count`` requested tasks against the worker's free slots.
+
+        Call it just before handling the reply to the fetch that has requested them.
+        """
         self.requested -= count
 
     def add_delivered(self, keys: Iterable[EntryKey]) -> None:
@@ -89,9 +92,9 @@ class Inbox:
         self.stopped[queue, task.entry.encode()] = task
 
     def keep_stopped(self, keys: Sequence[EntryKey]) -> None:
-        """Reduces ``stopped`` to the entries in ``keys``, which this worker has succeeded in claiming.
+        """Records which interrupted tasks of an earlier worker this worker has claimed, and forgets the rest.
 
-        The next cycle reads their messages, so that this worker can tell Celery how the tasks ended.
+        The next cycle reads the claimed tasks' messages, so that Celery can be told how they ended.
         """
         self.stopped = {key: self.stopped[key] for key in keys}
         self.add_delivered(keys)
@@ -101,12 +104,13 @@ class Inbox:
     ) -> dict[int, list[bytes]]:
         """Removes and returns the entries whose messages the next cycle must read, keyed by queue.
 
-        Redis has delivered only their ids. A blocking read and a search for lost replies may find the same
-        entry, so duplicates are dropped, as are entries that the worker already holds. The entries of queues
-        in backoff stay in the inbox.
+        Args:
+            in_backoff: the queues that have recently failed. Their entries stay in the inbox.
+            is_held: whether the worker already has an entry. Such entries are dropped.
         """
         found: dict[int, list[bytes]] = {}
         later: list[EntryKey] = []
+        # A blocking read and a search for lost replies may find the same entry.
         for key in dict.fromkeys(self.delivered):
             if is_held(key):
                 continue

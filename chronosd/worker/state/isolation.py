@@ -20,7 +20,7 @@ See `IsolationWaits`.
 """
 
 MAX_REMEMBERED = 1000
-"""The maximum number of tasks for which `IsolationWaits` remembers the length of their last wait.
+"""For how many postponed tasks a worker remembers the time that they have waited to run alone.
 
 The task that was postponed longest ago is forgotten first.
 """
@@ -88,7 +88,7 @@ class Isolation:
         self.run: Run | None = None
         self.waits = IsolationWaits()
         self.last_attempt_lock: LastAttemptLock | None = None
-        """The lock that lets only one of a pool's workers at a time run a last attempt after a timeout.
+        """The lock that lets only one worker of a pool at a time run a last attempt that will probably hang.
 
         None if this worker does not use the lock, as with ``concurrency: 1``.
         """
@@ -98,18 +98,18 @@ class Isolation:
 
     @property
     def is_set_aside(self) -> bool:
-        """Whether the supervisor has replaced this worker, which now only finishes a task's last attempt."""
+        """Whether the supervisor has replaced this worker, because a task's last attempt occupies it."""
         return self._leave is not None
 
     def share(self, lock: LastAttemptLock) -> None:
-        """Sets the lock that lets only one worker of a pool at a time run a last attempt after a timeout."""
+        """Sets the pool's lock that allows only one last attempt of a hanging task at a time."""
         self.last_attempt_lock = lock
 
     def set_aside(self, leave: Callable[[], object]) -> None:
-        """Records that the supervisor has replaced this worker, which only finishes a task's last attempt.
+        """Records that the supervisor has replaced this worker, because a task's last attempt occupies it.
 
-        That attempt may wait indefinitely for the other runs to end. ``leave``, which drains the worker, is
-        called after the attempt, or at once if the attempt is already over.
+        The attempt is then no longer postponed, however long the worker's other runs take. ``leave`` drains
+        the worker. It is called after the attempt, or at once if the attempt is already over.
         """
         self._leave = leave
         if self.run is None:
@@ -129,7 +129,7 @@ class Isolation:
         self.run, self._began_at = run, now
 
     def note_start(self, run: Run, now: float) -> None:
-        """Records that a task which has crashed workers starts, now that it has this worker to itself."""
+        """Records that ``run`` now starts alone, because the worker's other runs have ended."""
         self.waits.started(run.message.id, now - self._began_at, now)
 
     def give_up_if_overdue(self, now: float) -> tuple[float, float] | None:

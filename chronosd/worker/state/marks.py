@@ -10,8 +10,8 @@ from chronosd.worker.execution.run import Run
 class PendingMarks:
     """The runs whose running marks have yet to be written to Redis.
 
-    A run is normally marked once it has outlasted a cycle. It is marked before its handler is called in an
-    in-process worker, or if its task may have killed earlier workers.
+    A run is normally marked once it has outlasted a cycle. An in-process worker marks every run before its
+    start, and other workers do so for tasks that may have killed earlier workers.
     """
 
     def __init__(self, *, always_first: bool) -> None:
@@ -45,9 +45,9 @@ class PendingMarks:
         return taken
 
     def take_due(self, running: Collection[Run]) -> list[Run]:
-        """Removes and returns the runs whose running marks the new cycle must write.
+        """Removes and returns the runs that have outlasted a cycle, and so now need a running mark.
 
-        These have been running since before the previous cycle. Call it once for each cycle.
+        Call it once for each cycle.
         """
         due = [run for run in self._due if run in running]
         self._due = self._started.copy()

@@ -39,5 +39,5 @@ class Recovery:
         self.lost_replies.update(queues)
 
     def note_found(self, queue: int) -> None:
-        """Lets the worker fetch from a queue again, now that it knows which tasks a lost reply contained."""
+        """Records that the worker has found all tasks of a queue's unanswered fetch, and may fetch again."""
         self.lost_replies.discard(queue)
