@@ -40,12 +40,15 @@ _log = log.get_logger("chronosd.worker")
 
 
 class _Wait(NamedTuple):
-    """The clocks and counters at the moment when a worker began to wait for others to fetch their share."""
+    """A snapshot from the moment when a worker began to leave queued tasks to less busy siblings."""
 
     began_at: float
     threads_cpu_s: float
     received: dict[int, int]
-    """Each less loaded worker's total of fetched tasks at ``began_at``, keyed by its offset in `Loads`."""
+    """How many tasks each sibling had ever fetched when this worker began to leave tasks to it.
+
+    The key is the sibling's offset in the shared table `Loads`.
+    """
 
 
 class Balancer:
@@ -74,7 +77,7 @@ class Balancer:
             _log.warning("cannot share bursts with other workers", error=str(error))
 
     def begin(self) -> None:
-        """Makes the pool's starting workers count as idle, so that this worker leaves tasks for them too.
+        """Lets siblings that are still starting get their part of a backlog.
 
         Call it just before this worker's first fetch.
         """
@@ -112,9 +115,8 @@ class Balancer:
     def poll_s(self, without: Collection[int]) -> float | None:
         """Returns the seconds until the worker's next poll, or None if it may use a blocking read.
 
-        A blocking read takes any new task. So the worker polls while it is leaving tasks to less loaded
-        workers, and briefly after its load has risen above average. Tasks left in the queues ``without`` do
-        not count.
+        The worker polls while less busy siblings should get the next tasks. ``without`` has the queues that
+        it cannot fetch from at the moment.
         """
         now = time.monotonic()
         if self._wait is not None and not self.withheld.issubset(without):
@@ -132,7 +134,7 @@ class Balancer:
         return -sum(siblings) > len(siblings)
 
     def _watch(self, loads: Loads) -> None:
-        """Marks less loaded workers as unavailable if they fail to fetch the tasks that are left for them."""
+        """Stops leaving queued tasks to less busy siblings that fail to fetch them, and so may be blocked."""
         wait, now = self._wait, time.monotonic()
         if wait is not None and now - wait.began_at < WAIT_S:
             return

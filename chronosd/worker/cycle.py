@@ -158,9 +158,9 @@ def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
 
 
 def _had_own_core(worker: WorkerState, batch: Batch) -> bool:
-    """Whether the tasks that ``batch`` acknowledges were all CPU-bound, and had this worker's core alone.
+    """Whether the ended tasks in ``batch`` were all CPU-bound, and no tasks now compete for the GIL.
 
-    It is False for tasks that have neither a ``max_in_flight`` nor an ordered key.
+    ``batch`` belongs to a queue with ``max_in_flight``.
     """
     return worker.spreader.have_computed(_runs_of(worker, batch)) and not worker.computing_tasks
 
@@ -189,10 +189,10 @@ def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, 
 
 
 def _review_left_slots(worker: WorkerState, batches: Sequence[Batch]) -> int:
-    """Decides whether a busy worker leaves the next task of a limited queue to another worker.
+    """Decides whether a less busy worker should replace the CPU-bound tasks that ``batches`` acknowledge.
 
-    This spreads CPU-bound tasks over the cores: see `chronosd.worker.spread`. Returns how many tasks the
-    cycle may still fetch from that queue.
+    If so, ``worker.spreader.queue`` is set to the queue of those tasks. Returns how many tasks this cycle may
+    still fetch from that queue. See `chronosd.worker.spread`.
     """
     ended: dict[int, list[Run | None]] = {}
     for batch in batches:
@@ -202,7 +202,7 @@ def _review_left_slots(worker: WorkerState, batches: Sequence[Batch]) -> int:
 
 
 def _spare_left_slots(worker: WorkerState, counts: dict[int, int], allowed: int) -> None:
-    """Fetches less from the limited queue whose next task this worker is leaving to another worker.
+    """Fetches less from ``worker.spreader.queue``, so that less busy workers get its CPU-bound tasks.
 
     ``counts`` has the number of tasks to fetch from each queue. That queue's number is capped at ``allowed``.
     """
@@ -225,8 +225,7 @@ def _new_tasks_by_queue(
     """Returns how many new tasks to fetch from each queue, keyed by the queue's index.
 
     Args:
-        delivered: the number of tasks that blocking reads have delivered, and that this cycle loads. They
-            need slots too, but ``worker.free_slots`` omits them at this moment.
+        delivered: how many tasks the cycle already takes over from blocking reads. They need slots too.
         is_idle: the cycle writes nothing. If all queues are empty too, sleeping queues are not polled again.
     """
     being_read = worker.connections.being_read if worker.connections.blocking_reads else ()
@@ -262,7 +261,8 @@ def _max_new_tasks(worker: WorkerState, delivered: int, *, prefetch: int) -> int
     """
     inbox, concurrency = worker.inbox, worker.capacity.concurrency
 
-    # The tasks that could start at once, and with quick handlers a reserve that keeps them busy.
+    # The tasks that could start at once, and with quick handlers a reserve that keeps them busy. At this
+    # moment, `free_slots` does not yet account for the delivered tasks.
     by_free_slots = worker.free_slots - delivered + prefetch
 
     # The board has a fixed size. It needs room for all tasks that are on their way, and for the one task per
@@ -300,9 +300,12 @@ def _divide_within_resources(
 ) -> dict[int, int]:
     """Divides ``total`` new tasks among the queues, and caps each part by the free CPU time and memory.
 
-    A queue that seems empty has no cap. `_new_tasks_by_queue` supplies the other arguments.
+    Args:
+        delivered: how many tasks the cycle already takes over from blocking reads.
+        is_idle: the cycle writes nothing.
     """
     now = time.monotonic()
+    # A queue that seems empty has no bound: it is only probed, for one task.
     bounds = {
         queue: count - delivered
         for queue, count in worker.fetchable(governor).items()

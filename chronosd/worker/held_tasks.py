@@ -54,9 +54,10 @@ async def review_buffer(worker: WorkerState) -> None:
 
 
 async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool:
-    """Whether to keep a queue's buffered tasks, rather than requeue them behind older waiting tasks.
+    """Whether a queue's fetched tasks should stay in this worker although they cannot start yet.
 
-    ``age_s`` is the time since the first buffered task was fetched.
+    Requeueing lets another worker start them, but puts them at the end of the queue. ``age_s`` is the time
+    since the first of them was fetched.
     """
     if worker.controls.is_timed(queue) or (queue in worker.controls.indexed and age_s > _INDEXED_S):
         return False
@@ -68,9 +69,9 @@ async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool
 
 
 async def look_ahead(worker: WorkerState, governor: Governor) -> None:
-    """Searches the queues for cheap tasks that are stuck behind tasks lacking CPU time or memory.
+    """Looks for queued tasks that could start, behind tasks for which CPU time or memory is short.
 
-    The next cycle may then fetch each such cheap task, together with all tasks in front of it.
+    The next cycle may then fetch up to the last task that could start.
     """
     now, since = time.monotonic(), governor.limited_since
     if since is None or now < max(since + _FIRST_POLL_S, governor.poll_at) or not worker.mode.is_fetching:
@@ -94,16 +95,16 @@ async def look_ahead(worker: WorkerState, governor: Governor) -> None:
 
 
 def _up_to_last_startable(worker: WorkerState, governor: Governor, queue: int, kinds: Sequence[str]) -> int:
-    """Returns the position of the last of a queue's next tasks that has CPU time and memory; 0 for none.
+    """Returns how many tasks to fetch from a queue to reach the last one that could start now.
 
-    Tasks are fetched in order, so that many must be fetched to reach it. ``kinds`` are the next tasks' kinds.
-    Of a kind that needs much memory, only the first task is assumed to fit.
+    ``kinds`` are the kinds of the queue's next tasks, in order.
     """
     count, seen = 0, set[str]()
     for position, kind in enumerate(kinds, 1):
         if (handler := worker.handlers.get(kind)) is None:
             count = position  # the worker postpones it
         elif kind not in seen or governor.is_light(kind):
+            # Of a kind that needs much memory, only the first task is assumed to fit.
             seen.add(kind)
             if governor.admits_kind(queue, kind, is_async=handler.is_async):
                 count = position

@@ -23,9 +23,9 @@ from chronosd.worker.state.worker import WorkerState
 
 
 def add_marks(worker: WorkerState, cycle: Cycle) -> list[Run]:
-    """Adds to a cycle the running marks that must be written before their handlers are called.
+    """Makes a cycle write running marks for the runs that must be marked before they start.
 
-    Returns the runs that are marked.
+    Returns the runs that the cycle marks.
     """
 
     def survives_crash(run: Run) -> bool:
@@ -41,13 +41,12 @@ def add_marks(worker: WorkerState, cycle: Cycle) -> list[Run]:
 def enter_marked(worker: WorkerState, runs: Sequence[Run]) -> None:
     """Starts the handlers of the runs whose running marks a cycle has just sent.
 
-    They start even if Redis has rejected a mark, because a server that is out of memory needs its queues to
-    drain. If the worker has stopped fetching, or any of their queues is paused, none of them starts: they
-    return to the buffer or are requeued.
+    No handler starts if the worker has stopped fetching, or if one of the runs belongs to a paused queue.
     """
     if not worker.mode.is_fetching or any(run.queue in worker.mode.paused for run in runs):
         take_back_starting(worker)
         return
+    # Start even if Redis has rejected a mark: a server that is out of memory needs its tasks to finish.
     worker.marks.take_waiting(len(runs))
     for run in runs:
         worker.marks.add_started(run)

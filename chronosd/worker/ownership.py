@@ -30,7 +30,7 @@ class Unwritten(NamedTuple):
     run: Run | None
     """The entry's run; None if the entry never became a run."""
     counted: CountedOutcome | None
-    """The outcome that the metrics were going to count, such as a success; None for a requeued task."""
+    """How the run ended, as the metrics classify it, such as a success; None for a requeued task."""
 
 
 async def verify_leases(worker: WorkerState) -> None:
@@ -77,11 +77,9 @@ async def verify_leases(worker: WorkerState) -> None:
 
 
 async def lose_known(worker: WorkerState, runs: Sequence[Run]) -> None:
-    """Cancels those of the given runs that another worker may repeat, after Redis has lost recent writes.
+    """Cancels runs whose delivery Redis has forgotten in a loss of data, as other workers may repeat them.
 
-    Redis no longer lists the runs' entries as delivered, although their leases had not expired. If a task's
-    hash still exists, another worker will get the task. If the hash is gone too, none can, so the run
-    continues.
+    A run continues if Redis has lost its task too, because no other worker can then get the task.
     """
     forgotten = set()
     for run, is_known in zip(runs, await _are_known(worker, runs), strict=True):

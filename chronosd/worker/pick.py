@@ -57,22 +57,22 @@ CHECK_S = 1.0
 """The interval at which an idle worker checks whether a key in its queues has been paused or limited."""
 
 SHORT_LIFE = 1000
-"""If ``recycle.max_tasks`` is at most this value, queues are picked at random by weight, not in turn."""
+"""If ``recycle.max_tasks`` is from 1 to this value, queues are picked at random by weight, not in turn."""
 
 ORDER_S = 2.5
-"""How long a worker trusts the supervisor's list of sleeping queues, which is sent every second."""
+"""How long the supervisor's list of the queues that are asleep stays valid. It is resent every second."""
 
 _KEEP_ALIVE = 5
-"""The number of seconds between an idle worker's keep-alive fetches from a sleeping queue.
+"""The interval, in seconds, at which an idle worker fetches from one queue although it is asleep.
 
-The worker measures them by counting the supervisor's lists of sleeping queues, which arrive once a second.
+Otherwise the worker's connection to Redis might be closed as idle.
 """
 
 _WHOLE = 2340
-"""The factor by which queues' weights are scaled, so that they can be split without remainders.
+"""A factor that scales the queues' weights, so that they can be split into whole numbers.
 
-The queues ``q.high``, ``q`` and ``q.low`` split one weight in the ratio 9:3:1. The factor is divisible by the
-sum of any of those numbers.
+A weight may be split among up to three queues, in the ratio 9:3:1. The factor is divisible by the sum of any
+of those numbers.
 """
 
 
@@ -144,12 +144,13 @@ class Picker:
         """Divides up to ``free`` slots among the queues, and returns (queue, number of tasks) pairs.
 
         Queues in ``without`` are skipped, and ``now`` is in monotonic seconds. ``is_idle`` means that no task
-        has just ended. An idle worker with only empty queues polls each sleeping queue only once.
+        has just ended.
         """
         if free <= 0:
             return []
         order = [q for q in self._order if q not in without] if without else self._order
         non_empty = [q for q in order if not self._empty[q]]
+        # An idle worker skips the queues that it has already checked since they fell asleep.
         if is_idle and not non_empty and now < self._asleep_until:
             order = [q for q in order if q not in self._skipped]
         probes = [] if len(non_empty) == len(order) else self._probes(order, non_empty, free, now)
@@ -165,9 +166,9 @@ class Picker:
         return probes + shares
 
     def due_checks(self, now: float, without: Collection[int] = ()) -> list[int]:
-        """Returns the queues in which an idle worker should now check for changes to the limits of keys.
+        """Returns the queues that an idle worker should now check for newly paused or limited keys.
 
-        They are recorded as checked. Queues in ``without`` are skipped.
+        They then count as checked. Queues in ``without`` are skipped.
         """
         if now < self._check_at:
             return []
@@ -317,6 +318,7 @@ class Picker:
             self._asked_at[queue] = float("-inf")
         self._asleep, self._order_number, self._asleep_until = asleep, number, now + ORDER_S
         self._skipped &= asleep
+        # A list arrives every second.
         if self._skipped and number % _KEEP_ALIVE == 0:
             self._skipped.pop()
         return has_missed or bool(woken)
@@ -327,9 +329,7 @@ class Picker:
             self._read_at[queue] = ended_at
 
     def distrust_reads(self) -> None:
-        """Lets empty queues be polled again, which is normally skipped during and just after a
-        blocking read.
-        """
+        """Makes the picker fetch from empty queues even if a blocking read has just found them empty."""
         self.note_read(self._order, float("-inf"))
 
     def distrust_sleep(self) -> None:

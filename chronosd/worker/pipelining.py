@@ -29,8 +29,9 @@ class _Sent(NamedTuple):
 
 
 def has_backlog(worker: WorkerState) -> bool:
-    """Whether the worker should pipeline its cycles: many tasks have just arrived, and nothing
-    else is due.
+    """Whether the worker should send further cycles without waiting for replies, to clear a backlog.
+
+    That is so if many tasks have just arrived, and no other work, such as recovery from an error, is due.
     """
     return (
         worker.inbox.arrived_count >= MIN_TO_OVERLAP

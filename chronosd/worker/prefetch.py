@@ -47,9 +47,10 @@ class Prefetch:
         self.is_full = is_full
 
     def measure(self, now: float, *, is_filling: bool = False) -> None:
-        """Updates the moving averages of the tasks' rate and duration, at the end of a cycle.
+        """Updates the averages of how many tasks end per second, and how long they take.
 
-        ``is_filling`` means that long tasks hold many of the slots, which turns prefetching off.
+        Call it after each cycle. ``is_filling`` means that long tasks may soon occupy all slots, so that
+        nothing should be prefetched.
         """
         self.is_filling = is_filling
         seconds, self._measured_at = now - self._measured_at, now
@@ -61,10 +62,10 @@ class Prefetch:
     def suspend(self, now: float, waited_s: float) -> None:
         """Stops prefetching, because buffered tasks have been waiting for ``waited_s`` without starting.
 
-        After a short wait, prefetching resumes as further tasks end. After more than `_STALL_S`, other
-        workers have probably started newer tasks first, so prefetching stays off for `_BACKOFF_S`.
+        Prefetching normally resumes as further tasks end. If ``waited_s`` is long, it stays off for a while.
         """
         self._rate = 0.0
+        # After so long, other workers have probably overtaken the buffered tasks.
         if waited_s > _STALL_S:
             self._backoff_until = now + _BACKOFF_S
 

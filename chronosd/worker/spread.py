@@ -31,26 +31,24 @@ The slot of a task that has used less is never left to other workers.
 """
 
 MAX_LEAVE_S = 1.25
-"""The longest time for which a CPU-bound worker leaves a freed ``max_in_flight`` slot to other workers.
+"""The longest time that a busy worker waits for another worker to take over a ``max_in_flight`` slot.
 
-Afterwards it fetches a task for the slot itself. This is long enough for a daemon on standby, which polls
-once a second.
+Even a daemon on standby can notice the free slot in this time, since it checks limited queues every second.
 """
 
 _LEAVE_FACTOR = 10
-"""How long a freed ``max_in_flight`` slot is left to others, as a multiple of its task's CPU time.
+"""A factor that limits how long a busy worker waits for another to take over a ``max_in_flight`` slot.
 
-Short tasks therefore have short delays.
+It multiplies the CPU time of the task that has freed the slot, so short tasks have short delays.
 """
 
 PAUSE_S = 1.0
 """The minimum time between a busy worker's tries to pass a ``max_in_flight`` slot to another worker."""
 
 _PAUSE_FACTOR = 15
-"""How long a busy worker waits before it leaves a ``max_in_flight`` slot to others again.
+"""A factor that spaces out a busy worker's tries to pass a ``max_in_flight`` slot to another worker.
 
-It is a multiple of the last such period, so a slot that no worker takes is idle for at most a sixteenth of
-the time. The wait is only `PAUSE_S` if a sibling has fewer tasks, and so may well take the slot.
+It multiplies the duration of the last try, so an unwanted slot is idle for at most a sixteenth of the time.
 """
 
 Ended = Mapping[int, Sequence[Run | None]]
@@ -92,15 +90,16 @@ class Spreader:
         return all(run is not None and run.cpu_s >= MIN_CPU_S and self.holds_slot(run) for run in runs)
 
     def review(self, ended: Ended, paused: Collection[int], *, is_core_busy: bool) -> int:
-        """Decides whether this worker leaves the ``max_in_flight`` slots of ended tasks to other workers.
+        """Decides whether this worker is too busy to replace its ended CPU-bound tasks in a limited queue.
 
-        If so, it sets ``self.queue`` to their queue. Returns how many tasks the cycle may still fetch from
-        that queue. The result is irrelevant while ``self.queue`` is None.
+        If so, ``self.queue`` names that queue for a short time, in which other workers can take the freed
+        slots. Returns how many tasks the cycle may fetch from ``self.queue``, if that is set.
 
         Args:
             is_core_busy: the worker's running tasks fill its core.
         """
         if self.queue is not None:
+            # Tasks that end during the wait are replaced as usual.
             replacements = len(ended.get(self.queue, ()))
             if not ((replacements or is_core_busy) and self._is_only_backlog(self.queue, paused)):
                 self.stop()
@@ -113,26 +112,27 @@ class Spreader:
         return 0
 
     def note_offer(self, queue: int, count: int) -> None:
-        """Stops leaving a queue's ``max_in_flight`` slots to other workers, if the supervisor offers more.
+        """Ends any pause in fetching from a queue, if the offer of ``count`` tasks has some for this worker.
 
-        If ``count`` exceeds the slots that were left, further tasks can start, so this worker should fetch
-        too.
+        A busy worker pauses so that other workers can take over its ``max_in_flight`` slots. Tasks beyond the
+        number of those slots need not wait.
         """
         if queue == self.queue and count > self._slots:
             self.stop()
 
     def note_arrival(self, queue: int) -> None:
-        """Stops leaving a queue's ``max_in_flight`` slots to other workers, because the queue has a new task.
+        """Ends any pause in fetching from a queue, because the queue has a new task.
 
-        The new task may not need those slots, for example if it has a different key, and must not be delayed.
+        A busy worker pauses so that others can take over its ``max_in_flight`` slots, which the new task may
+        not need.
         """
         if queue == self.queue:
             self.stop()
 
     def stop(self) -> None:
-        """Stops leaving freed ``max_in_flight`` slots to other workers, and fetches from their queue again.
+        """Fetches from ``self.queue`` again, after a pause in which other workers could take over its tasks.
 
-        As in any fetch, a sibling with fewer tasks may still be preferred.
+        Redis may still leave the next task to a less busy sibling.
         """
         assert self.queue is not None
         assert self._timer is not None
@@ -152,6 +152,7 @@ class Spreader:
         if paused_s < PAUSE_S:
             return False
         is_long = paused_s >= _PAUSE_FACTOR * (self._stopped_at - self._began_at)
+        # A sibling with fewer tasks may well take the slot, so `PAUSE_S` is then enough.
         return is_long or min(self._balancer.sibling_loads(), default=0) < 0
 
     def _is_only_backlog(self, queue: int, paused: Collection[int]) -> bool:

@@ -16,10 +16,9 @@ _log = get_logger("chronosd.worker")
 
 
 def declared_options(config: Config, report: Declared | None = None) -> Declared:
-    """Returns the declared options of the kinds that schedules and ``on_dead_letter`` enqueue, by kind.
+    """Returns the declared options of each kind that the daemon enqueues itself, as for a schedule.
 
-    The handlers must be loaded. ``report`` holds other declared data by kind (`Registry.report`); it is
-    merged into the result, and is not modified.
+    The handlers must be loaded. The result also includes their settings from ``report`` (`Registry.report`).
     """
     found = dict(report or {})
     enqueued = {kind for _, kind, _ in config.enqueued} | {

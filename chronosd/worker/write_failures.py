@@ -21,8 +21,8 @@ from chronosd.worker.failures import with_failure
 class WriteFailures:
     """Tracks failing writes that keep runs waiting: start marks, and confirmations of steps.
 
-    A failure is remembered until such a write succeeds. If it ended with its run, short timeouts would hide a
-    lasting failure from the supervisor. Any thread may call the methods.
+    The supervisor reacts only to lasting failures. A failure is therefore remembered until such a write
+    succeeds, even if the waiting run times out. Any thread may call the methods.
 
     Args:
         has_one_server: all queues are on one server, so a start mark that fails in one queue fails in all.
@@ -62,8 +62,7 @@ class WriteFailures:
     def report(self, running: Set[Run], *, has_room: bool) -> FetchReport:
         """Returns a report for the supervisor, which has an error if failing writes block all starts.
 
-        That is so if start marks fail in all queues. It is also so if all running tasks wait for failing
-        writes, and the worker has no room for another task (``has_room``).
+        ``has_room`` says whether the worker could start another task.
         """
         with self._lock:
             self._waiting = {run for run in self._waiting if run in running}
