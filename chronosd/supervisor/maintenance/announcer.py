@@ -42,7 +42,10 @@ from chronosd.supervisor.processes.worker import SupervisedWorker
 from chronosd.wording import printable
 
 _MAX_QUEUES = 50
-"""The maximum number of distinct queues that the console's charts show by name, over all reloads."""
+"""The maximum number of queues that a daemon counts separately for the console's charts.
+
+Further queues are counted together. A reload does not reset the set of separate queues.
+"""
 _MAX_UNSENT = 60
 _RATE_S = 60.0
 
@@ -74,18 +77,18 @@ class Announcer:
         declared: Declared,
         chosen: Collection[str] | None = None,
     ) -> None:
-        """Makes later passes tell clients the ``on_dead_letter`` and the renamed kinds of ``queues``.
+        """Sets the ``on_dead_letter`` and the renamed kinds that later passes write to Redis for clients.
 
-        If the daemon has neither, the next pass deletes the values that are still in Redis.
+        If the daemon has neither, the next pass deletes the old values of ``queues`` from Redis.
 
         Args:
             letters: the ``on_dead_letter``.
             declared: the kinds' declarations, which include their old names.
-            chosen: for an in-process worker, the settings that its user has set. Such a worker publishes only
-                what it has set or renamed itself, so that it does not erase a daemon's values.
+            chosen: the names of the explicit settings of an in-process worker; None for a daemon.
         """
         kinds = renamed.renamed_kinds(declared)
         self._publication = []
+        # An in-process worker's defaults must not erase a daemon's values.
         if chosen is None or "on_dead_letter" in chosen:
             self._publication.append(on_dead_letter.publish(namespace, queues, letters))
         if chosen is None or kinds:
@@ -93,10 +96,7 @@ class Announcer:
         self._is_repeated = letters is not None or bool(kinds)
 
     def drain(self) -> None:
-        """Stops the announcements during the daemon's drain, unless a console shows the daemon.
-
-        The daemon's detailed state is still written.
-        """
+        """Records that the daemon has begun to drain, so that it may stop announcing itself as running."""
         self._is_draining = True
 
     def leave(self) -> None:
@@ -107,6 +107,7 @@ class Announcer:
         if self._is_leaving:
             self._console.confirm((yield self._console.last_commands()))
             return PassResult()
+        # A draining daemon only writes its state, unless a console still needs its counts.
         if self._is_draining and not self._console.is_wanted:
             checked((yield self._console.state_commands(self._console.now())))
             return PassResult()
@@ -168,7 +169,10 @@ class ConsoleData:
         self._written: Counts | None = Counts()
         """The daemon's counters when it last reported to the console's charts; None after `stop`."""
         self._began_at: float | None = None
-        """When the daemon began counting attempts for the console's charts; None once that is reported."""
+        """When the daemon began counting attempts for the console's charts.
+
+        Only the first batch of counts includes this time, so it is None afterwards.
+        """
         self._since = 0.0
         """The start of the period whose counts have not been added to the console's charts yet."""
         self._reported_until = 0.0
@@ -204,9 +208,9 @@ class ConsoleData:
         return True
 
     def stop(self) -> None:
-        """Stops adding counts to the console's charts, and drops unsent counts.
+        """Stops adding counts to the console's charts, because no daemon has a console.
 
-        Call it if no console exists.
+        Unsent counts are dropped.
         """
         self.is_wanted, self._written = False, None
         self._unsent.clear()
@@ -260,11 +264,8 @@ class ConsoleData:
         self._unsent.clear()
 
     def _report(self, at: float, counts: Counts) -> None:
-        """Prepares the commands that add the daemon's new counts to the console's charts.
-
-        The charts have one bucket per minute. The new counts go into the bucket of the previous report, but
-        at most one minute before the current time, ``at``.
-        """
+        """Prepares the commands that add the daemon's new counts to the console's charts."""
+        # The counts go to the minute in which their period began; after an outage, to the previous minute.
         minute = int(min(max(self._since, at - MINUTE_S), at)) // MINUTE_S
         # The reported time increases even if the clock was set back.
         self._reported_until = max(at, self._reported_until + 0.001)

@@ -34,10 +34,10 @@ _BRIEF_SHARE = 0.1
 Such a brief outage lets no lease expire, and frequent brief outages must not prevent all recovery.
 """
 _FIRST_SHARE = 0.5
-"""How long a daemon waits before it recovers tasks in a newly reached queue, as a fraction of the lease time.
+"""How long a daemon delays recovery after first reaching a queue, as a fraction of ``recover_min_idle``.
 
 An outage may have just ended, so even the leases of live workers may have expired. Every daemon renews its
-leases within this part of ``recover_min_idle``.
+leases within this delay.
 """
 
 

@@ -171,8 +171,8 @@ class Totals:
     def resolve(self, unconfirmed: Unconfirmed, settled: Settled) -> None:
         """Counts the tasks whose outcomes reached Redis, although their worker died before it got the reply.
 
-        These are the tasks in ``unconfirmed`` that the settlement (``settled``) did not have to recover. It
-        empties ``unconfirmed``, except for tasks that the settlement could not check because of an error.
+        These are the tasks in ``unconfirmed`` that the settlement (``settled``) found already acknowledged.
+        It empties ``unconfirmed``, except for tasks that the settlement could not check because of an error.
         """
         for key in list(unconfirmed):
             was_pending = settled.moved.get(key)
@@ -194,10 +194,10 @@ def unconfirmed_on(board: Board) -> Unconfirmed:
 
 
 def senders_on(board: Board) -> frozenset[tuple[str, str]]:
-    """Returns the queue and entry of each task on the board that has ended with the outcome `Sent`.
+    """Returns the queue and entry of each task on the board that has succeeded with the outcome `Sent`.
 
-    Such a task runs no Celery task itself, but sends one, as for a schedule. It is recognized as the only
-    kind of success that has no counter.
+    Such a task has only enqueued a Celery task, for example on behalf of a schedule.
     """
     succeeded = (row for row in board.read() if row.state is RowState.SUCCEEDED)
+    # Every other success is counted in the metrics, so only these rows have no counter.
     return frozenset((row.queue, row.entry) for row in succeeded if not row.counter)

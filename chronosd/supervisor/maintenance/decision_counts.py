@@ -44,7 +44,11 @@ class DecisionCounts:
         self._behind: set[str] = set()
 
     def count(self, queue: QueueKeys, *, may_have_new: bool) -> Operation[None]:
-        """Adds a page of a queue's uncounted dead letters to the metrics, by decision. Raises BrokerError."""
+        """Counts up to `_PAGE` of a queue's new dead letters in the metrics. Raises BrokerError.
+
+        Args:
+            may_have_new: False if no task can have been archived since the last call.
+        """
         name = queue.name
         if name not in self._read_until:
             self._read_until[name] = self._began_at

@@ -32,7 +32,7 @@ from chronosd.supervisor.maintenance.polling import STANDBY_S, IsStandby, no_sta
 from chronosd.supervisor.maintenance.sleep import Sleeps, never
 
 _IDLE_S = 0.5
-"""The minimum interval between passes while no queue stores a follow-up for another cluster node."""
+"""The minimum interval between two polls for follow-ups, while there are none to deliver."""
 _OTHERS_PER_S = 200
 """How many queues per second are polled for follow-ups, among those that this daemon does not serve.
 
@@ -59,7 +59,10 @@ class _Progress:
 
     @property
     def known(self) -> int:
-        """The number of follow-ups that this daemon has sent to their target nodes, and will resend."""
+        """The number of follow-ups that this daemon still tracks, because it has to send them again.
+
+        A failed delivery is retried. A successful delivery is repeated once, in case of a failover.
+        """
         return len(self.delivered) + len(self.failed)
 
     def due_again(self, now: float) -> list[str]:
@@ -78,10 +81,9 @@ class _Progress:
         self.failed.pop(id_, None)
 
     def move_on(self, page: Page, deleted: int) -> None:
-        """Moves the read position in the queue's stream of follow-ups past ``page``.
+        """Updates the read position in the queue's stream of follow-ups, after ``page`` has been handled.
 
-        If the stream holds follow-ups that this daemon has missed, reading starts over instead. ``deleted``
-        is the number of follow-ups that the caller is about to delete, which do not count as missed.
+        ``deleted`` is the number of the page's follow-ups that the caller is about to delete.
         """
         for id_, record in page.again.items():
             if record is None:  # another daemon has deleted it
@@ -97,12 +99,8 @@ class _Progress:
 class FollowUps:
     """The maintenance work that delivers follow-ups to queues on other nodes of a cluster.
 
-    Such a follow-up is stored in the queue of the task that caused it. Each pass delivers a page from each
-    queue, and a backlog gets further passes at once. A follow-up is delivered twice before it is deleted, in
-    case a failover loses the first delivery.
-
-    All queues are polled, because even a queue that no daemon serves can store follow-ups. For example, a
-    group's members are enqueued through follow-ups in the queue of the group's callback.
+    A script cannot write to another node, so it stores such a follow-up in its own queue. Each pass delivers
+    a limited number from each queue, and a backlog gets further passes at once.
 
     Args:
         others_every_s: the maximum interval for polling the queues that this daemon does not serve. It is
@@ -169,6 +167,8 @@ class FollowUps:
 
     def _find_others(self, now: float) -> Operation[None]:
         """Periodically searches the queues that this daemon does not serve for stored follow-ups."""
+        # Even a queue that no daemon serves can store follow-ups. For example, the queue of a group's
+        # callback stores the records that enqueue the group's members.
         if now < self._others_at:
             return
         if now >= self._names_at or not all(map(self._sleeps, self._served)):

@@ -31,7 +31,7 @@ class GracePeriod:
     def __init__(self, length_s: float) -> None:
         self.length_s = length_s
         self.wake: Callable[[], None] = lambda: None
-        """A callback that renews this host's leases soon, so that other hosts do not take its tasks."""
+        """A callback that makes the heartbeat renew this host's leases soon. It is called after an outage."""
         self._until = 0.0
         self._is_renewed = True
         self._renewed_at = -math.inf
@@ -39,7 +39,10 @@ class GracePeriod:
         self._server_ahead_s: float | None = None
 
     def begin(self, reason: str, now: float) -> None:
-        """Stops recovering other hosts' tasks until ``length_s`` after this host next renews its leases."""
+        """Begins a grace period, in which other hosts can renew the leases that expired in an outage.
+
+        The period ends ``length_s`` after this host's own next renewal.
+        """
         if now >= self._until:
             log.info("recovery of other hosts' tasks waits", reason=reason, seconds=self.length_s)
         self._until = now + self.length_s
@@ -58,12 +61,10 @@ class GracePeriod:
             self._until = max(self._until, now + self.length_s)
 
     def note_server(self, run_id: str, now: float) -> None:
-        """Records the ``run_id`` of the Redis server, which changes with a restart or a failover.
-
-        After a change, this host's leases count as just renewed. Redis is assumed to have been down for all
-        hosts, so no other host can have taken this host's tasks.
-        """
+        """Records the ``run_id`` of the Redis server, which changes with a restart or a failover."""
         if run_id != self._run_id:
+            # Redis is assumed to have been down for all hosts, so no other host can have taken this host's
+            # tasks. `is_fresh` therefore treats the leases as just renewed.
             self._run_id, self._renewed_at = run_id, now
 
     def note_clock(self, server_ahead_s: float, now: float) -> None:

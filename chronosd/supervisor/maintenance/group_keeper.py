@@ -19,9 +19,9 @@ from chronosd.supervisor.maintenance.sleep import never
 from chronosd.task import WAITING_SETS, State
 
 _EVERY_S = 6 * 3600.0
-"""How often a daemon searches all queues for waiting members of groups, and extends those groups' expiry.
+"""How often a daemon extends the TTL of groups whose members have yet to run.
 
-Each extension lasts a week, so a group survives many failed searches.
+Each extension lasts a week, so a group survives many failed extensions.
 """
 _FIRST_S = 60.0
 """The delay before a new daemon first extends the expiry of groups, because it has more urgent work."""
@@ -53,7 +53,7 @@ class GroupKeeper:
         self._left: list[tuple[QueueKeys, State, str]] = []
         """The streams and sets still to be searched for members of groups, as (queue, state, cursor)."""
         self._errors: dict[str, BrokerError] = {}
-        """The errors of the latest search for waiting members of groups, keyed by queue."""
+        """The errors from Redis while this daemon last extended the TTLs of groups, keyed by queue."""
 
     def run_once(self) -> Operation[PassResult]:
         if not self._left and self._clock() >= self._round_at:

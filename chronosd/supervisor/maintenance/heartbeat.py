@@ -46,7 +46,7 @@ def leases_of(workers: Iterable[SupervisedWorker]) -> Iterator[tuple[Lease, RowS
 
 
 class _Renewal(NamedTuple):
-    """The last successful renewal of the leases in a queue that is now failing: when, and on which node."""
+    """When, and on which cluster node, a queue's leases were last renewed before renewals began to fail."""
 
     at: float
     node: object
@@ -82,10 +82,9 @@ class Heartbeat:
         self._passed_at = clock()
         self._failing: dict[str, _Renewal] = {}
         self._missing: dict[Lease, bool] = {}
-        """The leases that the last pass could not renew, because their workers no longer own the entries.
+        """The leases that Redis no longer listed for their workers in the last pass.
 
-        The value says whether the lease was *fresh*: renewed too recently for another host to have taken the
-        task.
+        Each maps to True if it was too early for another host to have taken the task.
         """
 
     def run_once(self) -> Operation[PassResult]:
@@ -140,13 +139,14 @@ class Heartbeat:
         """Returns the queues among ``names`` in which other hosts may have taken over this host's tasks.
 
         That can happen on a cluster, if this host could not reach a queue's node for as long as a lease
-        lasts. A node that has since restarted or been replaced does not count, because it is assumed to have
-        been down for all hosts.
+        lasts.
         """
         found = set()
         for name in names & self._failing.keys():
             queue, last = self._namespace.queue(name), self._failing[name]
             age_s = self._clock() - last.at
+            # A node that has restarted or been replaced since the last renewal is assumed to have been down
+            # for all hosts.
             if age_s >= self._grace.length_s and self._node_of(queue) is last.node:
                 # The probe only directs INFO to the queue's node.
                 _, info = yield [maintenance.probe(queue), server.info()]

@@ -37,17 +37,20 @@ log = get_logger("chronosd.supervisor")
 
 RENEW_S = 5.0
 ABANDONED_S = 30.0
-"""How long a daemon waits before it replaces a stopped daemon's limits per key or kind in Redis."""
+"""How long a queue's limits per key or kind may go unrenewed in Redis before they count as abandoned.
+
+Another daemon may then overwrite them with its own limits.
+"""
 HEAD_START_S = 3.0
 """The maximum time for which the workers of a starting daemon wait for a backlog to be indexed."""
 _POLL_S = 0.1
 _ASLEEP_S = 10.0
-"""How often a sleeping queue's index is maintained.
+"""How often a sleeping queue's index is maintained, and its limits per key or kind are renewed.
 
-This also renews its limits per key or kind, so that no other daemon replaces them.
+It must be below `ABANDONED_S`, or other daemons may overwrite those limits.
 """
 _MAX_BEHIND = 4
-"""The maximum number of queues that index a full batch of their backlog in one round trip."""
+"""The maximum number of queues whose unindexed tasks one pass indexes in bulk, `BATCH` tasks per queue."""
 
 
 @dataclass(slots=True)
@@ -66,7 +69,10 @@ class _Queue:
     """Whether this daemon's configured limits have to replace the limits that are stored in Redis."""
     is_indexed: bool
     keeps_foreign: bool
-    """Whether to leave a stopped daemon's limits per key or kind in Redis, and not replace them."""
+    """Whether to keep the limits per key or kind that another daemon has stored for the queue in Redis.
+
+    Normally, this daemon overwrites such limits once nobody renews them.
+    """
     is_behind: bool = False
     checked: Checked | None = None
     renew_at: float = -math.inf
@@ -81,11 +87,10 @@ class _Queue:
 class Indexes:
     """The maintenance work that updates the indexes of queues, and stores their limits per key or kind.
 
-    Each pass is one round trip. It either polls all indexed queues, or indexes a batch in the queues that
-    have an unindexed backlog.
+    Each pass is one round trip.
 
     Args:
-        offer: called with the number of tasks that may start, keyed by queue, to offer them to the workers.
+        offer: tells the workers how many tasks may start, keyed by queue.
         is_serving: returns False while the daemon starts or drains.
         defers: if true, a queue that sets neither ``per_key`` nor ``per_kind`` keeps the limits that a daemon
             has stored in Redis. This is for in-process workers.
@@ -165,6 +170,7 @@ class Indexes:
         behind = [queue for queue in indexed if queue.is_behind][:_MAX_BEHIND]
         is_serving = self._is_serving()
         is_first = is_serving and self._head_start_until is None
+        # A pass either polls the indexed queues, or catches up on a few that have unindexed tasks.
         is_poll = is_first or not behind or now >= self._poll_at
         polled = indexed if is_first else [queue for queue in indexed if self._needs_visit(queue, now)]
         if not polled:
@@ -228,9 +234,9 @@ def _must_store(queue: _Queue, now: float, *, is_serving: bool) -> bool:
 
 
 def _compare_limits(queue: _Queue, state: Maintained | None, now: float) -> None:
-    """Compares a queue's limits per key or kind in Redis with this daemon's configuration.
+    """Records in ``queue`` whether a later pass must write this daemon's limits per key or kind to Redis.
 
-    Missing or abandoned limits are flagged in ``queue``, for a later pass to overwrite.
+    That is normally needed if Redis has no limits, or has other limits that nobody renews.
     """
     earlier, was_watching = queue.foreign, now - queue.seen_at < RENEW_S
     queue.foreign, queue.seen_at = None, now

@@ -33,13 +33,8 @@ _Set = tuple[QueueKeys, State, float | None, int]
 class Janitor:
     """The maintenance work that deletes archived and completed tasks beyond their maximum age or number.
 
-    Once per ``janitor.interval``, it trims both sets of every queue that is not empty. A limit of 0 means
-    none. In between, it checks each second for sets that have a full batch to delete, because a busy queue
-    can complete millions of tasks in one interval. A sleeping queue needs no such check, because a full batch
-    wakes it.
-
-    A pass ends after `_ROUND_TRIPS` batches or `_PASS_S`, and the next pass continues at once. A longer pass
-    could make the loop count as stuck, and systemd's watchdog would then end the daemon.
+    A limit of 0 means no limit. The janitor trims every queue once per ``janitor.interval``, and sooner if
+    `BATCH` of the queue's archived or completed tasks can be deleted.
     """
 
     name = "janitor"
@@ -79,6 +74,8 @@ class Janitor:
         sets = self._sets
         is_early = began_at < self._trim_at
         if is_early:
+            # A busy queue can complete millions of tasks in one interval, so full batches are deleted early.
+            # A sleeping queue needs no check, because it wakes when a full batch is due.
             awake = [i for i, (queue, *_) in enumerate(sets) if not self._sleeps(queue.name)]
             replies = yield [self._checks[i] for i in awake]
             # An error, such as a key of the wrong type, is reported later, when all sets are trimmed.
@@ -89,6 +86,7 @@ class Janitor:
             sets = [task_set for task_set in sets if not self._is_empty(task_set[0].name)]
         has_progress = len(sets) < len(self._sets) and not is_early
         errors: dict[str, BrokerError] = {}
+        # An unbounded pass could make the loop count as stuck, and systemd's watchdog would end the daemon.
         for trip in range(_ROUND_TRIPS):
             if not sets or self._clock() - began_at > _PASS_S:
                 break

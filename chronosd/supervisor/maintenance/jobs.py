@@ -32,12 +32,12 @@ _WHILE_PAUSED_S = 1.0
 
 
 class MaintenanceJobs:
-    """The maintenance work for duties that only some queues need, such as firing stored schedules.
+    """Runs the *maintenance jobs*: work that only some queues need, such as firing stored schedules.
 
-    Such a duty is a *job*. Each pass picks the few most overdue jobs, and does a bounded part of each.
+    Each pass picks the few most overdue jobs, and does a bounded part of each.
 
     Args:
-        wake: requests a pass of this work soon.
+        wake: makes the next pass due at once.
         stored: fires the stored schedules; None to ignore them.
         paused: returns the names of the paused queues.
     """
@@ -110,17 +110,19 @@ class MaintenanceJobs:
         return PassResult(True, next_in_s, {queue.name: error for (queue, _), error in self._errors.items()})
 
     def _enqueue_notices(self, queue: QueueKeys) -> Operation[float | None]:
-        """Enqueues a batch of notices, the tasks that report deleted or cancelled tasks to an adapter.
+        """Enqueues a batch of notices, which tell Celery that tasks were deleted or cancelled.
 
-        Returns the seconds until the next batch, or None if no notice was left. A paused queue gets no
-        notices. They would stay pending there, so an operator who has just emptied the queue would see it
-        fill up again.
+        Returns the seconds until the next batch, or None if no notice was left.
         """
+        # Notices are tasks, so they would refill a paused queue that an operator has just emptied.
         if queue.name in self._paused():
             return _WHILE_PAUSED_S
         return 0.0 if (yield from send(enqueue_notices(queue))) else None
 
     def _wanted(self) -> dict[tuple[QueueKeys, str], float]:
-        """Returns each maintenance job's next due time. A sleeping queue's jobs count only after an error."""
+        """Returns when each unfinished piece of maintenance is next due, keyed by queue and job name.
+
+        Sleeping queues are omitted, except for a job that has failed and must be retried.
+        """
         jobs = self._due_at.items()
         return {job: at for job, at in jobs if job in self._errors or not self._sleeps(job[0].name)}

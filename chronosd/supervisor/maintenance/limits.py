@@ -26,10 +26,10 @@ from chronosd.supervisor.processes.worker import Phase, SupervisedWorker
 
 _ASK_S = 0.05
 _IDLE_S = 0.1
-"""The interval between polls of queues with limits while no task may start.
+"""How often queues with limits are polled while none of their tasks may start.
 
-Unless the daemon is on standby, a task waits at most this long to be offered. A rate limit lets tasks catch
-up on a delay of `BURST_S`. This interval is well below that, so no capacity is lost between polls.
+Unless the daemon is on standby, a task waits at most this long to be offered. The interval must stay well
+below `BURST_S`, or a rate-limited queue would fall short of its rate.
 """
 _NEVER_S = 60.0
 _BLOCKED_S = 1.0

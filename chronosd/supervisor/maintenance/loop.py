@@ -91,7 +91,7 @@ class MaintenanceLoop:
         have needed that part of the cluster.
         """
         self._logged: dict[str, str] = {}
-        """The last error that was logged for each queue. It is kept until the recovery has been logged."""
+        """The last error that was logged for each queue, until the loop has logged that it works again."""
         self._pass: Operation[PassResult] | None = None
         self._commands: list[Command[Any]] = []
         self._backoff = Backoff(0.2, 5.0)

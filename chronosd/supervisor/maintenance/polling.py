@@ -158,11 +158,7 @@ class OfferPace:
     def __init__(self, is_standby: IsStandby) -> None:
         self._is_standby = is_standby
         self._asked_in: dict[str, int] = {}
-        """The monotonic second in which each queue was last asked how many tasks may start, keyed by queue.
-
-        The time is rounded down so that the next query falls on a whole second, when an idle supervisor wakes
-        anyway.
-        """
+        """When the daemon last counted each queue's startable tasks; monotonic, in whole seconds."""
         self._found_at: dict[str, float] = {}
 
     def is_due(self, queue: str, now: float) -> bool:
@@ -173,7 +169,8 @@ class OfferPace:
         )
 
     def note(self, queue: str, offered: int, now: float) -> None:
-        """Records that a queue was just polled, and whether any of its tasks were ``offered`` to workers."""
+        """Records that the daemon has just polled a queue, and found ``offered`` tasks that may start."""
+        # Rounded down, so that the next poll falls on a whole second, when an idle supervisor wakes anyway.
         self._asked_in[queue] = int(now)
         if offered:
             self._found_at[queue] = now

@@ -27,7 +27,7 @@ log = get_logger("chronosd.supervisor")
 
 EVERY_S = 5.0
 _UNSERVED_EVERY_S = 15.0
-"""The interval between passes without ``http``, which only warn of tasks that no daemon will run."""
+"""How often the daemon looks for tasks in queues that no daemon serves, if the setting ``http`` is off."""
 _MAX_QUEUES = 200
 """The maximum number of queues that are measured in addition to the queues that this daemon serves.
 
@@ -61,12 +61,11 @@ class QueueMetrics:
     """The maintenance work that counts the tasks of the queues, one batch of queues per round trip.
 
     Args:
-        is_wanted: whether the counts are wanted for metrics and pages. If not, only the queues that no daemon
+        is_wanted: whether the daemon's web process needs the counts. If not, only the queues that no daemon
             serves are read, to warn of their tasks.
         unserved: is notified of the queues that no daemon serves.
-        is_unchanged: returns whether a queue still has the tasks that it had at an instant.
-        paused: returns the names of the paused queues. The cached counts of a sleeping queue would miss a new
-            pause.
+        is_unchanged: returns whether a queue's tasks are known to be unchanged since a monotonic time.
+        paused: returns the names of the paused queues.
         decisions: adds the queues' new dead letters to the metrics, by cause.
     """
 
@@ -159,6 +158,7 @@ class QueueMetrics:
     def _count(self, names: Sequence[str]) -> Operation[list[QueueStats]]:
         began_at, paused = self._clock(), self._paused()
         counts = {
+            # A pause does not wake a queue, so the cached flag may be out of date.
             name: stats if stats.paused == (name in paused) else replace(stats, paused=name in paused)
             for name, stats in self._counts.items()
             if self._is_unchanged(name, self._counted_at)

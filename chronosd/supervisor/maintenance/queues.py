@@ -172,7 +172,7 @@ class QueueSetup:
         self.ready: set[str] = set()
         """The names of the queues whose consumer group has been created or found."""
         self._grown_at = 0.0
-        """The monotonic time at which the newest queue in ``ready`` got its consumer group."""
+        """The monotonic time at which this daemon last found or created the consumer group of a new queue."""
         self.on_lost_group: Callable[[float], None] = lambda _: None
         """A callback that receives the time at which a queue's lost consumer group was created again.
 
@@ -298,10 +298,9 @@ class Pauses:
         self._copies: dict[str, bool] = {}
         """On a cluster, the pause state that was last copied to each queue's own node, keyed by queue."""
         self._withheld: frozenset[str] = frozenset()
-        """The queues from which workers must not fetch, because they are paused or might be.
+        """The queues from which workers must not fetch: those that are paused, or whose state is unknown.
 
-        On a cluster, a queue might be paused if neither the set of paused queues nor the copy of its pause on
-        its own node could be read.
+        The state can be unknown while nodes of a cluster are down.
         """
 
     def set_queues(self, queues: Iterable[str]) -> None:

@@ -27,10 +27,8 @@ class _Discards(NamedTuple):
     """The seconds between the last two times at which tasks of the kind were discarded."""
 
     def is_ongoing(self, at: float) -> bool:
-        """Whether the kind's tasks still seem to be failing and getting deleted (``discard``).
-
-        That requires many such deletions, and a recent one: within twice the time between the last two.
-        """
+        """Whether, at the time ``at``, the kind's tasks still seem to be failing and getting deleted."""
+        # The failures seem to be over once the next is overdue, judging by the last gap.
         return self.tasks >= MANY_FAILURES and 0 <= at - self.last_at < 2 * self.gap_s
 
 
@@ -42,10 +40,9 @@ class RecentAttempts:
         self._recent: Counter[Labels] = Counter()
         self._increments: deque[tuple[float, Counter[Labels]]] = deque()
         self._discarded: dict[tuple[str, str], _Discards] = {}
-        """How many failed tasks were deleted (``discard``), keyed by queue and kind.
+        """How many tasks have failed and been deleted by the option ``discard``, keyed by queue and kind.
 
-        A count lasts until its kind succeeds again, because a rare kind has too few attempts in a few
-        minutes.
+        These counts outlast the window of `RECENT_S`, so that a kind that seldom runs is seen to fail too.
         """
 
     @property
@@ -62,9 +59,8 @@ class RecentAttempts:
     def count(self, at: float, values: Values) -> list[DaemonKind]:
         """Returns each kind's attempts and failures in the `RECENT_S` seconds before ``at``.
 
-        It records the growth of the daemon's counters, ``values``, since the last call. Kinds with the most
-        failures come first, and then those with the most attempts. A rare kind whose tasks keep failing and
-        getting deleted (``discard``) stays listed between its attempts.
+        ``values`` holds the daemon's current counters. Kinds with the most failures come first, and then
+        those with the most attempts.
         """
         totals = Counter(
             {
@@ -95,6 +91,7 @@ class RecentAttempts:
             )
             for pair, count in attempts.items()
         ]
+        # A rare kind whose tasks keep being discarded is listed even without an attempt in the window.
         kinds += [
             DaemonKind(*pair, is_failing=True, discarded=discards.tasks)
             for pair, discards in self._discarded.items()
@@ -103,9 +100,10 @@ class RecentAttempts:
         return sorted(kinds, key=lambda kind: (-kind.failures, -kind.attempts))
 
     def _count_discarded(self, at: float, increment: Counter[Labels]) -> None:
-        """Adds up each kind's failed tasks that were deleted (``discard``), until the kind succeeds again.
+        """Updates each kind's count of tasks that have failed and been deleted by the option ``discard``.
 
-        ``increment`` holds the attempts since the last call.
+        A count is reset when the kind succeeds again and also no longer counts as failing. ``increment``
+        holds the attempts between the last call and the current time, ``at``.
         """
         for (queue, kind, outcome), count in increment.items():
             if outcome == _DISCARDED:

@@ -34,11 +34,9 @@ _Errors = dict[str, BrokerError]
 
 
 class Rounds:
-    """Tracks the recoverer's progress through the queues' pending entries lists. Instants are monotonic.
+    """Tracks how far the recoverer has got in its current *round*, a scan of all queues for expired leases.
 
-    A *round* reads every list to its end, in one or more passes. Once a queue has fallen asleep, it is read
-    at most once more. The exception is a queue that chronos-go also serves. chronos-go shortens the TTL of
-    unique tasks' locks, so every round visits such a queue to restore the TTL.
+    Instants are monotonic.
 
     Args:
         sleeps: returns whether a queue has been asleep since before an instant.
@@ -65,12 +63,13 @@ class Rounds:
         self._next_round_at = -math.inf
 
     def begin_if_due(self, now: float) -> None:
-        """Begins a new *round*, a scan of all queues for expired leases, unless one is still under way.
+        """Begins a new scan of all queues for expired leases, if the last scan has ended or is overdue.
 
-        A round that has already lasted for ``interval_s`` does not hold up the next.
+        A scan is overdue once it has lasted for ``interval_s``.
         """
         if self.unfinished and now < self._next_round_at:
             return
+        # A queue that has fallen asleep is read at most once more.
         awake = [name for name, visited_at in self._visited_at.items() if not self._sleeps(name, visited_at)]
         self.unfinished, self.errors = [name for name in awake if not self._is_empty(name)], {}
         self._next_round_at = now + self.interval_s
@@ -84,6 +83,8 @@ class Rounds:
         self.unfinished = [name for name, result in results.items() if result.cursor != START]
         for name, result in results.items():
             self.cursors[name] = result.cursor
+            # chronos-go shortens the TTL of unique locks, so every round visits its queues to restore the
+            # TTL, even while they sleep.
             self._visited_at[name] = -math.inf if result.is_shared_with_go else now
 
 
@@ -135,13 +136,10 @@ class Recoverer:
         return PassResult(bool(results), self._next_pass_in_s(now), dict(rounds.errors))
 
     def _next_pass_in_s(self, now: float) -> float | None:
-        """Returns the seconds until the next pass, or None for the usual interval.
-
-        It returns 0 while a pending entries list is only partly read. After an outage, a cluster's queue is
-        skipped for a grace period. If that period ends within the interval, the next pass is due at its end.
-        """
+        """Returns the seconds until the next pass, or None for the usual interval."""
         if self._rounds.unfinished:
             return 0.0
+        # On a cluster, a queue is skipped for a while after an outage, and is due as soon as that ends.
         waits = [self._availability.grace_left_s(name, now) for name in self._rounds.queues]
         return self._bounded(min(filter(None, waits))) if any(waits) else None
 

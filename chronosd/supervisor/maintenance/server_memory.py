@@ -68,14 +68,11 @@ class MemoryState:
 
 
 class ServerMemory:
-    """The maintenance work that warns while Redis fills up, and applies ``janitor.max_memory``.
-
-    Each pass reads the memory usage of every server that has a queue, unless all queues are idle. If a server
-    is at least 80 % full, chronosd's Prometheus rule raises an alert. Even an idle daemon then reads once a
-    minute, so that the alert can end.
+    """The maintenance work that warns while Redis fills up, and deletes dead letters to free memory.
 
     Args:
-        limit: ``janitor.max_memory`` in bytes; 0 for none.
+        limit: the memory usage above which dead letters may be deleted (``janitor.max_memory``), in bytes; 0
+            for none.
         node_of: identifies the server of a queue; returns None if that is not known yet.
     """
 
@@ -130,6 +127,8 @@ class ServerMemory:
     def _is_due(self, now: float) -> bool:
         age_s = now - self._read_at
         if all(self._is_unchanged(queue.name, self._read_at) for queue in self._queues):
+            # chronosd's Prometheus rule alerts from this share on. Even an idle daemon then keeps reading, so
+            # that the alert can end.
             return (self._state.share or 0.0) >= _ALERT_SHARE and age_s >= _RARELY_S
         if self._is_forbidden:
             return age_s >= _RARELY_S
