@@ -25,9 +25,10 @@ log = get_logger("chronosd.supervisor")
 
 
 class Autoscaler:
-    """The maintenance work that resizes each pool with ``min_workers`` according to its load.
+    """The maintenance work that adds and removes workers as a pool's load changes.
 
-    Each pass reads the workers' boards. It makes round trips only for a pool that is full and may grow.
+    It manages only the pools that set ``min_workers``. It queries Redis only if all workers of a pool are
+    busy, and the pool may still grow.
 
     Args:
         is_reloading: returns whether a reload is under way. No pool is resized meanwhile, because the reload
@@ -113,11 +114,9 @@ class Autoscaler:
         return counts
 
     def _count_movable(self, pool: Pool, errors: dict[str, BrokerError]) -> Operation[int]:
-        """Returns how many new workers could relieve workers whose limited tasks compete for one CPU core.
+        """Returns how many new workers could take over CPU-bound tasks that now share one worker's core.
 
-        Tasks under ``max_in_flight`` or an ordered key can pile up in one worker, because a worker that ends
-        one fetches the next. A new worker can only take over such a next task, so enough tasks must be
-        pending. `_count_startable` omits these tasks, because their limit still holds them back.
+        This concerns only tasks under ``max_in_flight`` or an ordered key, which can pile up in one worker.
         """
         places = self._fleet.layout.places_of(pool.name)
         if not (crowded := sum(map(_crowded, places))):
@@ -126,6 +125,8 @@ class Autoscaler:
         held = sum(len(place.worker.board.read()) for place in places if place.worker)
         replies = yield [*map(server.backlog, self._maintenance.queues.keys(names))]
         waiting = sum(count for _, count in succeeded(names, replies, errors)) - held
+        # A slot moves to another worker only when its next task starts, so that task must be pending.
+        # `_count_startable` omits such a task, because the limit still holds it back.
         return max(min(crowded, waiting), 0)
 
     def _grow(self, pool: Pool, waiting: int | None, movable: int) -> None:
@@ -187,10 +188,9 @@ def _utilization(place: WorkerPlace, now: float) -> float:
 
 
 def _crowded(place: WorkerPlace) -> int:
-    """Returns how many limited tasks compete for the CPU core of a place's worker, and need another worker.
+    """Returns how many tasks of a place's worker would run faster if each had a worker of its own.
 
-    CPU-bound tasks under ``max_in_flight`` or an ordered key can pile up in one worker. Each surplus task
-    counts as the load of one more worker. See `Cell.CROWDED`.
+    Only CPU-bound tasks under ``max_in_flight`` or an ordered key count. See `Cell.CROWDED`.
     """
     return place.worker.board.cells[Cell.CROWDED] if place.worker else 0
 

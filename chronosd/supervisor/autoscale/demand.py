@@ -38,7 +38,10 @@ That is too much for a random peak, so the pool may grow sooner than usual.
 _RECENT_SAMPLES = round(RECENT_S / SAMPLE_S)
 _HISTORY_SAMPLES = round(600 / SAMPLE_S)
 _RESERVE = 6
-"""How many spare workers a pool keeps while its load varies, in standard deviations of that load."""
+"""The number of standard deviations that is added to a pool's mean load as a safety margin.
+
+The margin keeps a pool with a varying load from shrinking too far.
+"""
 _NEGLIGIBLE = 0.1
 """The load, in workers, that is too small to keep a worker, such as the CPU time of idle workers."""
 _HYSTERESIS = 0.1
