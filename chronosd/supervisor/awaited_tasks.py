@@ -21,10 +21,7 @@ log = get_logger("chronosd.supervisor")
 
 _CHECK_EVERY_S = 1.0
 _WARN_AFTER_S = 5.0
-"""How long an old worker's tasks may delay new workers before the log and the status show it.
-
-The status shows the delay of a reload at once.
-"""
+"""How long new workers may wait for their predecessors' tasks to end, before a warning is logged."""
 _WARN_EVERY_S = 60.0
 _MAX_LISTED = 10
 
@@ -50,7 +47,7 @@ class AwaitedTasks:
         return self._check_at if self._seen_changes == self._fleet.changes else 0.0
 
     def tick(self, now: float) -> None:
-        """Finds the old workers that delay new workers, and logs their tasks if the delay is long."""
+        """Finds the workers that must exit before their successors start, and logs a long wait."""
         self._seen_changes = self._fleet.changes
         self._since = {worker: self._since.get(worker, now) for worker in self._awaited_workers()}
         self._check_at = now + _CHECK_EVERY_S if self._since else inf

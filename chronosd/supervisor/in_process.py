@@ -67,12 +67,12 @@ class InProcessSupervisor(Core):
 
         Args:
             server: the embedded server, which the supervisor keeps running; the caller stops it.
-            import_s: how long the application took to import. Schedules still fire for that time.
+            import_s: how long the application took to import. Occurrences of schedules that were due during
+                the import do not count as missed.
             runtime: the directory for the boards, from which the next start recovers tasks after a crash;
                 None keeps the boards in memory.
             is_burst: whether to stop once no work is left.
-            defers: whether a daemon that serves the same queues takes precedence for settings that ``config``
-                leaves unset.
+            defers: if true, a daemon's settings for the same queues override the defaults in ``config``.
         """
         password = password_of(config)
         run_directory, selector = RunDirectory.create(runtime), Selector()

@@ -85,11 +85,12 @@ _IDLE_TICK_S = 0.5
 
 
 def align_to_tick(at: float, now: float) -> float:
-    """Rounds a timer's deadline down, so that many timers share one wake-up and an idle daemon is cheap.
+    """Rounds a timer's deadline down, so that many timers share one wake-up of the supervisor.
 
-    It rounds to 100 ms, or to 500 ms if ``at - now`` is a multiple of 500 ms, as in an idle daemon. A
-    deadline that would move into the past is left unchanged.
+    The deadline moves by less than 500 ms, and never into the past.
     """
+    # Wake-ups are what an idle daemon costs. Its timers repeat at multiples of 500 ms, so such intervals get
+    # a coarser grid.
     per_second = 1 / _IDLE_TICK_S if round(at - now, 6) % _IDLE_TICK_S == 0 else TICKS_PER_SECOND
     tick = math.floor(at * per_second + 1e-6) / per_second  # 0.1 has no exact float
     return tick if tick > now else at

@@ -65,14 +65,14 @@ class Alerts:
         self._began_at = time.monotonic()
         self._is_overdue = False
         self._failure = ""
-        """Why the last process that checked for alerts died; empty once the next pass has reported it."""
+        """Why the last process that checked for alerts died; empty again once the next pass has ended."""
         self._may_use_new_libraries = True
         selector.on_fork(self._close)
 
     def trouble(self) -> tuple[str, str]:
-        """Returns why alerts are not delivered, and ``reported`` or ``unreported`` if the last check failed.
+        """Returns the `PassReport.error` and `PassReport.failure` of the last check for alerts.
 
-        Both are empty while alerts are off.
+        Both strings are empty if alerts work, or are turned off.
         """
         return (self._report.error, self._report.failure) if self._fleet.config.alert_urls else ("", "")
 

@@ -110,7 +110,7 @@ def call(python: str | None, run: Callable[[], int], fds: Sequence[int], stack_f
 
 
 def why_unusable(exit_: Exit | None, stacks: Stacks) -> str:
-    """Returns why a child could not switch to a new interpreter for updated libraries; otherwise empty."""
+    """Returns the error that a child wrote to ``stacks`` if its new interpreter failed; else empty."""
     return stacks.read() if exit_ is not None and exit_.code in UNUSABLE else ""
 
 

@@ -22,11 +22,7 @@ _links: dict[str, Path] = {}
 """The release links, keyed by the directory that each pointed to when the daemon started."""
 _named_python = ""
 _fallback_python = ""
-"""The daemon's original interpreter, as a fallback for a deployment without a virtual environment.
-
-Set only if the interpreter's path led into the first deployment without using the release link. Cleared once
-a later deployment has its own interpreter.
-"""
+"""The daemon's original interpreter, for releases without a virtual environment; empty for no fallback."""
 _archive = ""
 _archive_content: int | None = None
 
@@ -40,6 +36,7 @@ def remember(directories: Iterable[Path]) -> None:
     _links = releases.links_to(directories)
     given = _python_as_given()
     _named_python = releases.follow_release(given, _links)
+    # There is a fallback only if the interpreter's path was rewritten to go through a release link.
     _fallback_python = _resolved(given) if given != _named_python else ""
     program = os.path.join(os.environ["PWD"], _pex() or sys.argv[0])
     _archive_content = _content_of(program)

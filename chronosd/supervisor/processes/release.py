@@ -46,7 +46,7 @@ def follow_directory() -> None:
 
 
 def is_same_file(config: Config, path: str) -> bool:
-    """Whether *path* is this daemon's configuration file, in the running deployment or the newest."""
+    """Whether *path* is the configuration file that this daemon has loaded, or that a reload would read."""
     own = (config.path, Path(os.environ["PWD"], config.source))
     return os.path.realpath(path) in map(os.path.realpath, own)
 
@@ -197,11 +197,11 @@ class ReleaseWatcher:
         self.restore(config)
 
     def restore(self, config: Config) -> None:
-        """Makes the next `tick` create the symlinks to the daemon's files again, after one was deleted."""
+        """Makes the next `tick` recreate the release's symlinks to the state directory and control socket."""
         self._seen = ""
         self._linked: list[Path] = []
         self._targets: dict[str, Path] = {}
-        """The symlinks to create in each deployment's directory: their targets, keyed by relative path."""
+        """Where the state directory and control socket are, keyed by their symlinks' relative paths."""
         if _uses_dot_dir(config):
             self._targets[paths.DOT_DIR] = paths.dot_dir(config.base)
         if config.control_socket and (socket := Path(config.control_socket)).is_relative_to(config.base):
@@ -209,11 +209,11 @@ class ReleaseWatcher:
         self.due_at = 0.0 if self._targets and releases.release_link(self._base) else float("inf")
 
     def has_lost_files(self) -> bool:
-        """Whether a symlink to the daemon's files, created by `tick`, is gone from the current deployment."""
+        """Whether the current release has lost its symlink to the state directory or control socket."""
         return not all(map(os.path.lexists, self._linked)) and os.path.realpath(self._base) == self._seen
 
     def tick(self, now: float) -> None:
-        """If the release link points to a new directory, symlinks ``.chronosd`` and the socket into it."""
+        """After a deployment, adds symlinks to the state directory and control socket in the new release."""
         self.due_at = align_to_tick(now + _POLL_S, now)
         release = os.path.realpath(self._base)
         if release == self._seen or not os.path.isdir(release):
@@ -238,9 +238,10 @@ def _link(link: Path, target: Path) -> None:
 
 
 def _move_out_of_release(shared: Path) -> None:
-    """Moves the target directory of the symlink ``shared`` to that path, and leaves a symlink behind.
+    """Moves the state directory out of a release, so that it survives the deletion of that release.
 
-    The daemon's state then survives when old deployments are deleted.
+    Beforehand, ``shared`` is a symlink to the directory. Afterwards, ``shared`` is the directory itself, and
+    the old path is a symlink to it.
     """
     real = shared.resolve()
     shared.unlink()

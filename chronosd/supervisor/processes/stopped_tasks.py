@@ -21,10 +21,10 @@ from chronosd.supervisor.processes.worker import SupervisedWorker
 
 
 def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: float) -> dict[StoppedTask, str]:
-    """Forks a reporter, which tells Celery of the tasks that were stopped when ``worker`` exited.
+    """Finds the Celery tasks that were stopped when ``worker`` exited, and forks a reporter if needed.
 
-    Returns the reporter's consumer name for each of these tasks. The name is empty if the task may run again,
-    or if no reporter could be forked. The task's next attempt then tells Celery instead.
+    Returns the reporter's consumer name for each task. An empty name means that the task has no reporter, and
+    that its next attempt tells Celery instead.
 
     Args:
         stack: the stack of the task for which the worker was killed.
@@ -33,6 +33,7 @@ def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: floa
     if worker.spec.config.adapted is None:
         return {}
     tasks = dict.fromkeys(worker.stopped or _killed(worker, stack, now * 1e9, fleet.stopping), "")
+    # Only a task that must not run again needs a reporter.
     final = [task for task in tasks if Stop(task.stop).is_final]
     if final and (reporter := fleet.fork_reporter(worker, final, now)):
         tasks |= dict.fromkeys(final, reporter.board.consumer)
@@ -40,11 +41,9 @@ def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: floa
 
 
 def _killed(worker: SupervisedWorker, stack: str, now_ns: float, is_stopping: bool) -> Iterator[StoppedTask]:
-    """Yields the stopped tasks from the board of a dead worker that did not report any itself.
+    """Yields the tasks that were running when a worker died, if a `Stop` describes how they ended.
 
-    After a plain crash, a task counts only if it was overdue or cancelled, or its pool uses the main thread.
-    ``stack`` is attached to the tasks that caused a kill. ``is_stopping`` says whether the daemon is
-    stopping.
+    ``stack`` is attached to the tasks that caused a kill. ``is_stopping`` refers to the daemon.
     """
     for row in worker.board.read():
         entry, detail = (row.queue, row.entry), ""
@@ -57,6 +56,7 @@ def _killed(worker: SupervisedWorker, stack: str, now_ns: float, is_stopping: bo
         elif worker.has_aborted or (worker.killed and is_stopping):
             stop = Stop.CUT_OFF
         elif worker.pool.uses_main_thread:
+            # Such a worker runs only one task at a time.
             stop = Stop.DIED
         else:
             continue
