@@ -40,8 +40,8 @@ class PassReport:
     error: str = ""
     """Why alerts are not delivered; empty if they are."""
     failure: str = ""
-    """Empty unless the pass has failed.
+    """Empty unless the check for problems has itself failed, for example by crashing.
 
-    The value is ``"reported"`` if an alert tells users of the failure, and otherwise ``"unreported"``. The
-    daemon publishes it as `Daemon.alert_failure`.
+    The value is ``"reported"`` if this daemon sends its own alert about that failure, and ``"unreported"`` if
+    it could not. The daemon publishes the value as `Daemon.alert_failure`.
     """

@@ -18,20 +18,17 @@ from chronosd.ipc.row_locks import try_lock, unlock
 
 _BYTES = 8
 _PAUSE_NS = 20_000_000
-"""A worker that takes the last-attempt lock again within this time counts as never having released it.
-
-A worker is replaced if it holds the lock for long, and many brief attempts occupy it just as much.
-"""
+"""Two last attempts in one worker count as one long attempt if the gap between them is at most this."""
 
 
 class LastAttemptLock:
-    """One worker's handle on its pool's last-attempt lock.
+    """One worker's handle on the lock that lets its pool run only one last attempt at a time.
 
-    A task whose timeouts have got workers killed needs this lock for its last attempt, so a pool runs one
-    such attempt at a time. The handle stays open until the process ends. Raises OSError.
+    A task needs the lock only if its latest crash was a kill for its timeout. The handle stays open until the
+    process ends. Raises OSError.
 
     Args:
-        on_taken: notifies the supervisor, which may then replace this worker.
+        on_taken: called whenever this worker takes the lock, to notify the supervisor.
     """
 
     def __init__(self, board: Board, pool: str, on_taken: Callable[[], object]) -> None:
@@ -51,6 +48,8 @@ class LastAttemptLock:
         """Takes the lock without waiting. Returns False if another worker holds it."""
         if not try_lock(self._fd, 0):
             return False
+        # The supervisor forks a successor only for a long attempt, but many brief attempts in a row occupy
+        # the worker just as much.
         if (now_ns := time.monotonic_ns()) - self._released_ns > _PAUSE_NS:
             self._since_ns = now_ns
         self._cells[Cell.LAST_ATTEMPT_SINCE] = self._since_ns

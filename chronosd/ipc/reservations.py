@@ -47,25 +47,26 @@ class Reservation(NamedTuple):
     pending: int = 0
     """The additional bytes that the worker's running tasks are expected to allocate."""
     measured_pending: int = 0
-    """The bytes that running tasks have yet to allocate, by measurements alone; ``pending`` adds guesses."""
+    """The bytes that running tasks must still allocate to reach the measured sizes of their kinds."""
     returning: int = 0
-    """The bytes that running tasks are expected to free when they end, including bytes not yet allocated.
+    """The bytes that the worker's running tasks are expected to free when they end.
 
-    Only measured sizes count, and only kinds whose tasks are not taking longer than usual.
+    Each task is assumed to grow to its kind's measured size first. Kinds whose tasks are taking longer than
+    usual are left out.
     """
     claim: int = 0
-    """The bytes that this worker asks all workers to keep free, for a kind that lacks the memory to start."""
+    """The bytes that all workers are asked to keep free, so that a task waiting in this worker can start."""
     claim_kind: int = 0
     claim_since_ms: int = 0
-    """Since when a task of ``claim_kind`` has lacked the memory to start, in monotonic milliseconds."""
+    """Since when the worker has been waiting for the memory that it claims, in monotonic milliseconds."""
     oom_kills: int = 0
     """How many processes the OOM killer had killed since the host started, when this row was written."""
     is_exhausted: bool = False
-    """Whether nearly all memory for tasks was in use when the worker published this reservation."""
+    """Whether the host or container was nearly out of memory at the worker's last report."""
     kinds: Mapping[int, int] = MappingProxyType({})
-    """The task kinds that are running, each as the checksum of its name, with an age in seconds.
+    """The task kinds that are running in this worker, as a mapping from a name's checksum to seconds.
 
-    The age counts from when the kind began to run, or one of its tasks last ended.
+    The seconds say how long the kind has been running here without any of its tasks ending.
     """
 
 
@@ -89,10 +90,10 @@ class Reservations:
     def take_abandoned(self) -> list[Reservation]:
         """Returns the last memory reservations of workers that were killed while they ran tasks.
 
-        Call it before any `publish`. This worker overwrites one of those reservations with its own. The
-        others stay in the table, so the next new worker finds them too.
+        Call it before any `publish`. Workers that start later may get some of the same reservations.
         """
         abandoned, self._abandoned = self._abandoned, {}
+        # Move into one killed worker's record, so that `publish` overwrites it. The others stay in the table.
         for row in abandoned:
             if try_lock(self._fd, row):
                 self._leave_row()

@@ -118,7 +118,7 @@ class Tally:
         self._cells[counter] += 1
 
     def instead(self, counter: int, end: int) -> int:
-        """Returns the index of the cell that counts outcome ``end`` for ``counter``'s queue and task kind."""
+        """Returns the index of another counter for the same queue and kind: the one for outcome ``end``."""
         _, rows_at = _offsets(self._board)
         return rows_at + (counter - rows_at) // _ROW * _ROW + _COUNTS + end
 
