@@ -185,7 +185,7 @@ class LiveHistory:
         return self.complete + self.current
 
     def counted_s(self, points: Iterable[HistoryPoint]) -> float:
-        """Returns for how many seconds of these minutes or quarters of an hour daemons counted attempts."""
+        """Returns the total time, in seconds, over which the counts in ``points`` were collected."""
         # An idle daemon reports a point only at its end, so a current point counts even if it is unknown.
         current = {point.at for point in self.current}
         return sum(
@@ -260,20 +260,19 @@ def _fields(counts: Counts) -> Iterator[tuple[str, int]]:
 
 
 Finished = dict[tuple[int, int], dict[int, HistoryPoint]]
-"""A cache of the attempt counts of past periods, which can no longer change.
+"""A cache of the console's counts of attempts, for past hours and days that can no longer change.
 
-Each Redis hash of counts has an item, keyed by (period length, first period's start), and then by each
-period's start.
+The outer key is (resolution in seconds, start of the hour or day). The inner key is `HistoryPoint.at`.
 """
 
 
 def read_history(
     namespace: Namespace, since: float | None = None, finished: Finished | None = None
 ) -> Operation[tuple[HistoryPoint, ...]]:
-    """Returns the counts of attempts for each completed minute since ``since``. Raises BrokerError.
+    """Returns the daemons' counts of attempts since ``since``, with an item for each period that has ended.
 
-    If ``since`` is six hours ago or more, the periods are quarters of an hour. ``finished`` is a cache that
-    the caller keeps between calls.
+    A period is a minute, or a quarter of an hour if ``since`` is at least six hours ago. Pass the same dict
+    as ``finished`` in each call, so that old counts are read only once. Raises BrokerError.
     """
     return (yield from read_live_history(namespace, since, finished)).complete
 
@@ -324,11 +323,9 @@ def read_live_history(
 
 
 def _began_at(hashes: Iterable[Mapping[str, Any]], points: Sequence[HistoryPoint]) -> float:
-    """Returns when the first daemon began to count attempts, according to these Redis hashes; 0 if unknown.
-
-    If the oldest period in ``points`` has counts, counting may have begun earlier, so the time is unknown.
-    """
+    """Returns the Unix time at which the first daemon began to count attempts; 0 if that is unknown."""
     first = next((point for point in points if point.is_known), None)
+    # If even the oldest point has counts, counting may have begun before the period that was read.
     if first is None or first is points[0]:
         return 0.0
     starts = (float(found[1]) for fields in hashes for name in fields if (found := _BEGAN.fullmatch(name)))
@@ -336,10 +333,9 @@ def _began_at(hashes: Iterable[Mapping[str, Any]], points: Sequence[HistoryPoint
 
 
 def _counted_until(hashes: Iterable[Mapping[str, Any]], now: float) -> float:
-    """Returns the Unix time up to which the counts of attempts in these Redis hashes are complete.
+    """Returns the Unix time up to which daemons have counted attempts in these Redis hashes.
 
-    It is never more than one announcement interval ago: daemons write that often, unless they have nothing to
-    add.
+    Idle daemons skip their writes, so the counts are assumed to lag by one announcement interval at most.
     """
     reports = (float(at) * MINUTE_S for fields in hashes for name, at in fields.items() if name[:3] == "by ")
     return min(max([now - ANNOUNCED_EVERY_S, *reports]), now)

@@ -16,12 +16,15 @@ from chronosd.broker.commands import BATCH_BYTES, Command, Operation
 T = TypeVar("T")
 
 TASK_BYTES = 2048
-"""When estimating the work of a round trip, this many bytes of a message count as reading one task."""
+"""The assumed size of a typical task's message, in bytes, for estimating the cost of reading tasks."""
 
 _OF_SCRIPTS = {"stats": 5, "weigh_set": 20}
 _OF_OTHER_SCRIPTS = 100
 _OF_RANGES = 25
-"""The estimated work of a range or scan of a few hundred short items: as much as reading 25 tasks."""
+"""The estimated cost for Redis of a command such as ``ZRANGE`` or ``HSCAN``; reading one task costs 1.
+
+It assumes up to a few hundred short items.
+"""
 _RANGES = frozenset(("HGETALL", "HSCAN", "SSCAN", "XPENDING", "XRANGE", "XREVRANGE", "ZRANGE"))
 
 _BUDGET_AT = {"list_ready": -3, "list_active": -2, "list_set": -3}
@@ -34,16 +37,17 @@ _OF_ONE_TASK = ("read_brief", "read_task")
 
 
 def with_loads(operation: Operation[T]) -> Operation[T]:
-    """Runs an operation, and estimates each command's work for Redis (``load``), to bound round trips.
+    """Runs an operation, and sets each command's ``load`` to an estimate of its cost for Redis.
 
-    The lengths of messages are unknown in advance, so a page of tasks is first read with room for short
-    messages only. If that is too little, the page is requested again with more room.
+    The caller can thus limit the work in one round trip.
     """
     longest = 0
     with closing(operation):
         try:
             commands = next(operation)
             while True:
+                # The lengths of messages are unknown in advance, so a page of tasks is first read with a
+                # small limit on the reply's size. If the messages do not fit, the page is read again.
                 results = yield [_estimated(command, longest) for command in commands]
                 for index, page in _pages(commands, results):
                     longest = max([longest, *(size for _, _, size in page.rows)])
@@ -56,10 +60,9 @@ def with_loads(operation: Operation[T]) -> Operation[T]:
 
 
 def _estimated(command: Command[Any], longest: int) -> Command[Any]:
-    """Returns a command with its ``load`` set: roughly, the number of tasks that it reads.
+    """Returns a command with its ``load`` set: its estimated cost for Redis, where reading one task costs 1.
 
-    For a page of tasks, this also caps the reply's size, so that the estimate holds. A single task's message
-    is assumed to have ``longest`` bytes.
+    Long messages cost more. ``longest`` is the size of the longest message seen so far, in bytes.
     """
     if command.load:
         return command
@@ -68,6 +71,7 @@ def _estimated(command: Command[Any], longest: int) -> Command[Any]:
         load = _OF_RANGES if words[0] in _RANGES else 1
     elif (at := _BUDGET_AT.get(command.script.name)) is not None:
         load = words[at - 2]
+        # Cap the reply's size, so that the estimate holds.
         words = (*words[:at], load * TASK_BYTES, *words[at + 1 :])
     elif command.script.name in _OF_ONE_TASK:
         load = 1 + longest // TASK_BYTES
@@ -86,9 +90,9 @@ def _pages(commands: Sequence[Command[Any]], results: Sequence[Any]) -> list[tup
 
 
 def _load_if_cut(command: Command[Any], page: RowPage) -> int:
-    """Estimates the work of rereading a page of tasks whose reply was too small for its messages.
+    """Estimates the cost of reading a page of tasks again, if a size limit has left out some messages.
 
-    The unit is tasks read; 0 if all messages fitted.
+    Reading one task costs 1. The result is 0 if no second read is needed.
     """
     allowed = command.words[_BUDGET_AT[_name(command)] + 1]
     wanted = [(msg, size) for _, msg, size in page.rows if 0 < size <= allowed]

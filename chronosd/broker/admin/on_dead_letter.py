@@ -38,12 +38,10 @@ def publish(namespace: Namespace, queues: Iterable[str], letters: DeadLetters | 
 def or_published(
     queue: QueueKeys, messages: Iterable[Raw | None], given: Afterwards
 ) -> Operation[Afterwards]:
-    """Returns the ``on_dead_letter`` setting to use when deleting the tasks with these ``messages``.
+    """Returns the ``on_dead_letter`` setting to use if deleting tasks archives their groups' callbacks.
 
-    Deleting a group's member archives the callback, which the setting reports. The caller's setting,
-    ``given``, is preferred. Next is the setting stored in Redis for the callback's queue, then for ``queue``.
-
-    Redis is read only if a task is in a group. Raises BrokerUnavailable.
+    It combines the caller's own setting, ``given``, with the daemons' setting in Redis. Redis is read only if
+    one of the tasks' ``messages`` names a group. Raises BrokerUnavailable.
     """
     if not any(isinstance(raw, bytes) and b'"group_id"' in raw for raw in messages):
         return given
@@ -53,6 +51,7 @@ def or_published(
         return given  # the key has the wrong type, which doctor reports
 
     def following(home: QueueKeys, task_id: str, kind: str, error: str, payload: bytes) -> Sequence[NextTask]:
+        # `home` is the callback's queue.
         published = _parse(queue.namespace, entries.get(home.name) or entries.get(queue.name))
         return _in_effect(given, published)(home, task_id, kind, error, payload)
 
@@ -62,12 +61,12 @@ def or_published(
 def for_cancellations(queue: QueueKeys, given: Afterwards) -> Operation[DeadLetters | None]:
     """Returns a queue's ``on_dead_letter`` setting if that setting includes cancellations; otherwise None.
 
-    A setting in Redis wins, unless the caller's setting, ``given``, names another kind. Raises
-    BrokerUnavailable if Redis cannot be read. A cluster uses ``given`` instead, so that one node's outage
-    does not block other nodes' queues.
+    It combines the caller's own setting, ``given``, with the daemons' setting in Redis. Raises
+    BrokerUnavailable, except on a cluster.
     """
     read: Command[bytes | None] = redis_command("HGET", queue.namespace.on_dead_letter, queue.name)
     (entry,) = yield from send_each([read.with_need(Need.OPTIONAL)])
+    # A cluster falls back on `given`, so that one node's outage does not block the queues on other nodes.
     if isinstance(entry, BrokerUnavailable) and not queue.namespace.is_cluster:
         raise entry
     then = _in_effect(given, _parse(queue.namespace, entry) if isinstance(entry, bytes) else None)

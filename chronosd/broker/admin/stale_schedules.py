@@ -27,7 +27,7 @@ class Defect(NamedTuple):
     """A reason why a stored schedule does not work as intended, with its remedy."""
 
     code: str
-    """The code of ``doctor``'s finding for this defect; empty for a warning that only a reload gives."""
+    """The code under which ``doctor`` reports the defect; empty if ``doctor`` does not look for it."""
     problem: str
     remedy: str
 
@@ -89,7 +89,7 @@ class Affected:
 
     name: str
     defect: Defect
-    """What is wrong with the first schedule in this summary, which is the schedule called ``name``."""
+    """What is wrong with the schedule ``name``, the first of ``count`` schedules with such a defect."""
     count: int = 0
 
     @property
