@@ -23,24 +23,23 @@ T = TypeVar("T")
 _Call = tuple[AsyncConnection, "asyncio.Future[list[Any]]"]
 
 _TICKS = 20
-"""The timeout for a cluster node's answer is split into this many short timers.
-
-A blocked event loop then uses up only one. The number exceeds the loop iterations needed to connect, log in
-and get a reply.
-"""
+"""The number of short timers into which the timeout for a cluster node's answer is split."""
 
 
 @asynccontextmanager
 async def _timeout_in_ticks(stall_timeout_s: float, until: float) -> AsyncIterator[None]:
     """Like ``asyncio.timeout(stall_timeout_s)``, but is extended while the event loop is blocked.
 
-    Otherwise a task that blocks the thread would make a healthy node seem unresponsive. The extension takes
-    at most half the time to the call's deadline, ``until`` (loop's clock), because other nodes need the rest.
+    Otherwise a task that blocks the thread would make a healthy node seem unresponsive. The caller's overall
+    deadline, ``until`` (loop's clock), limits the extension.
     """
     loop = asyncio.get_running_loop()
+    # The extension takes at most half of the time left, because the caller may have other nodes to ask.
     last_tick_at = (loop.time() + until) / 2 + stall_timeout_s
     timer: asyncio.TimerHandle
 
+    # An iteration of the event loop uses up at most one tick, however long it blocks. `_TICKS` must exceed
+    # the iterations needed to connect, log in and get a reply.
     def tick(left: int) -> None:
         nonlocal timer
         if not left:
@@ -98,10 +97,7 @@ class AsyncClusterRunner(AsyncRunner):
             await runner.aclose()
 
     def for_blocking(self, keys: int) -> Sequence[AsyncRunner]:
-        """Returns a new runner for each blocking read; ``keys`` is the number of Redis keys to read.
-
-        All share one slot map.
-        """
+        """Returns ``keys`` new runners, so that each Redis key has its own runner for blocking reads."""
         target, name, nodes = self.target, self._client_name, self._nodes
         return [
             AsyncClusterRunner(target, timeout_s=self.timeout_s, client_name=name, nodes=nodes)
@@ -177,11 +173,11 @@ class AsyncClusterRunner(AsyncRunner):
     ) -> list[Any]:
         """Waits for a node's replies until the deadline ``until``, and returns the commands' results.
 
-        A slow node is checked with PING, except during a blocking read. If that fails too, the call times out
-        early, unless ``waits`` is true and only this node can give a needed reply.
+        An unresponsive node causes an early timeout. Setting ``waits`` allows waiting for such a node.
         """
         connection, asked = call
         try:
+            # A slow node is checked with PING, except during a blocking read.
             while not asked.done() and not is_blocking(commands):
                 await asyncio.wait((asked,), timeout=self._nodes.stall_timeout_s)
                 if asked.done() or await self._keeps_waiting(node, commands, until, waits):
@@ -201,8 +197,7 @@ class AsyncClusterRunner(AsyncRunner):
     ) -> bool:
         """Whether to continue waiting for a node whose reply to ``commands`` is late.
 
-        Yes if the node promptly answers PING. If ``waits`` is true, also if the client cannot do without the
-        reply and there was no failover.
+        The node must promptly answer PING. Setting ``waits`` allows waiting for an unresponsive node too.
         """
         try:
             await self._ping(node, until)
@@ -210,6 +205,7 @@ class AsyncClusterRunner(AsyncRunner):
         except BrokerError as error:
             if not waits:
                 return False
+            # Wait only if the client needs the reply, and there was no failover.
             decision = self._nodes.keeps_waiting(node, commands, error)
             return await self._drive_nodes(decision, monotonic() + self._nodes.stall_timeout_s)
 

@@ -182,10 +182,9 @@ class Nodes:
         to another node if the first does not answer.
 
         Args:
-            timeout_s: the time limit, part of which is spent waiting for ``confirm``.
+            timeout_s: the call's time limit, from which the wait for ``confirm`` is derived.
             wait_until: the monotonic time until which nodes that time out are tried again.
-            resend: False if the caller resends unanswered commands; only the read of the slot map is then
-                retried.
+            resend: False if the caller itself resends the commands that time out.
 
         Raises BrokerError if no node answers.
         """
@@ -277,9 +276,10 @@ class Nodes:
                 yield from self._ask_for_slots(until=0.0)
 
     def _is_awaited(self, silent: _SilentNode, commands: Sequence[Command[Any]]) -> bool:
-        """Whether a node has timed out, but a call should wait for replies that no other node can give."""
+        """Whether a call should keep waiting for an unresponsive node to answer ``commands``."""
         if silent.stalled_at is None:
             return False
+        # Commands that any other node can answer are no reason to wait.
         needs = {command.need for command in commands if command.words[0] not in ("CLUSTER", *_FOR_ANY_NODE)}
         is_recent = monotonic() < silent.stalled_at + self._timeout_s
         return Need.REQUIRED in needs or (Need.PARTIAL in needs and is_recent)
@@ -288,7 +288,7 @@ class Nodes:
         """Returns the indexes of the commands in ``part`` to send again after their node has timed out.
 
         If they may have reached the node (``was_sent``), it may still execute them, so they are resent only
-        after a failover.
+        after a failover. INFO and TIME are always resent.
         """
         if silent.stalled_at is None:
             return []
@@ -361,6 +361,7 @@ class Nodes:
 
         With ``resend``, commands that stalled nodes have left unanswered are retried until ``wait_until``.
         """
+        # The read of the slot map is retried even without `resend`.
         yield from self.read_slots(wait_until)
         results, left = yield from self._ask_once(commands, confirm, timeout_s)
         while resend and left and monotonic() + _PAUSE_S < wait_until:
@@ -377,9 +378,10 @@ class Nodes:
     def _ask_once(
         self, commands: Sequence[Command[Any]], confirm: Confirm | None, timeout_s: float
     ) -> Routing[tuple[list[Any], list[int]]]:
-        """Performs one round trip, and returns its results and the indexes of the commands to resend.
+        """Performs one round trip, and returns its results and the indexes of timed-out commands to try
+        again.
 
-        Commands are resent only if their node has timed out.
+        ``confirm`` makes the nodes wait for their replicas or disks.
         """
         parts = self._split(commands)
         in_backoff = {
@@ -410,10 +412,9 @@ class Nodes:
         return results, sorted(left)
 
     def _review(self, results: list[Any]) -> list[int]:
-        """Handles the errors in ``results``, and returns the indexes of commands whose hash slot has moved.
+        """Returns the indexes of the ``results`` that report that a hash slot has moved to another node.
 
-        It marks the slot map as stale if necessary. It also changes errors from "reconnect" to "retry",
-        because a caller that reconnects would close the connections to the healthy nodes too.
+        It also updates the errors in ``results``, and marks the slot map as stale if necessary.
         """
         moved = []
         for i, result in enumerate(results):
@@ -426,6 +427,7 @@ class Nodes:
                 self._is_stale = True
             if code in ("ASK", "MOVED", "TRYAGAIN"):
                 results[i] = BrokerUnavailable(MOVING, trouble=ErrorClass.RETRY)
+            # Not RECONNECT, because the caller would then close the connections to the healthy nodes too.
             result.trouble = ErrorClass.RETRY
         return moved
 
@@ -492,8 +494,7 @@ def slot_of(key: str) -> int:
 def _with_slot(command: Command[Any]) -> tuple[int | None, Command[Any]]:
     """Returns a command's hash slot (None if any node will do), and the command to send.
 
-    A script gets an extra Redis key that never exists. The server rejects commands on missing keys while
-    their hash slot migrates.
+    A script's command is modified, so that the script cannot run on a half-migrated hash slot.
     """
     words = command.words
     name = words[0]

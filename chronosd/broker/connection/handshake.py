@@ -15,9 +15,12 @@ from time import monotonic
 from chronosd.broker.connection.tls import is_untrusted
 
 FULL_SERVER_S = 2.0
-"""How long to retry if the server aborts TLS handshakes, as at ``maxclients``, and answers no call."""
+"""How long to keep retrying while the server aborts TLS handshakes, as it does at ``maxclients``.
+
+The time starts again whenever the server answers a command.
+"""
 _FORGET_S = 10.0
-"""After this long without an aborted TLS handshake, the next one is again retried for `FULL_SERVER_S`."""
+"""Aborted TLS handshakes further apart than this are separate outages, each with its own retry period."""
 
 _CLOSED = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
 

@@ -187,13 +187,13 @@ class PrimaryTracker:
         return known.server
 
     def _is_stale(self, best: _SentinelView, answers: int) -> bool:
-        """Whether to reject the sentinels' best answer, because an earlier one had a newer configuration.
+        """Whether the sentinels' most recent answer, ``best``, predates a failover that is already known.
 
-        Failovers raise the configuration's number (epoch), but a new setup resets it. A lower number is
-        therefore accepted if all sentinels have answered, or if a majority has and the primary has failed.
-        ``answers`` counts the sentinels that have answered.
+        ``answers`` is the number of sentinels that have answered.
         """
         count, last = len(self._sentinels), self._last
+        # Each failover raises the epoch, but setting the sentinels up again resets it. A reset is assumed if
+        # all sentinels have answered. After the primary has failed, a majority suffices.
         is_new_setup = answers == count or (self._known is None and 2 * answers > count)
         return last is not None and best.epoch < last.epoch and not is_new_setup
 

@@ -111,8 +111,8 @@ class SyncClusterRunner(SyncRunner):
     ) -> bool:
         """Waits briefly for a node's reply to ``commands``, and returns whether it has begun to arrive.
 
-        Raises BrokerUnavailable at the deadline, if the connection fails, or if the node ignores PING too. If
-        ``waits`` is true, an ignored PING is tolerated while the reply is needed.
+        Raises BrokerUnavailable at the deadline, if the connection fails, or if the node is unresponsive.
+        Setting ``waits`` allows waiting for an unresponsive node.
         """
         runner, until = self._runner(node), connection.deadline.at
         is_stalled = waits and self._nodes.has_stalled(node)
@@ -121,6 +121,7 @@ class SyncClusterRunner(SyncRunner):
                 if connection.has_reply(self._nodes.stall_timeout_s):
                     return True
                 try:
+                    # The reply is late, so test the node with PING.
                     self._check(runner, until)
                 except BrokerError as error:
                     decision = self._nodes.keeps_waiting(node, commands, error)

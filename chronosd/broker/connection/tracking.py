@@ -79,7 +79,7 @@ class TrackingConnection:
 
     @property
     def is_ready(self) -> bool:
-        """Whether a test has shown that the server reports writes to keys, and no reply is outstanding."""
+        """Whether notifications are known to work on this connection, and all commands have been answered."""
         return self.is_proved and not self._expected
 
     def send(self, command: Command[Any], handle: Callable[[Any], object] | None = None) -> None:
@@ -101,11 +101,8 @@ class TrackingConnection:
             self.send(redis_command("DEL", self._probe))
 
     def check(self) -> None:
-        """Raises an error if the connection no longer works. Call this method twice a second.
-
-        It fails if a reply or the notification for `prove` is overdue, or a command was rejected. A demoted
-        primary rejects the write of `prove`, and in a cluster also this method's periodic read.
-        """
+        """Raises an error if the connection no longer works. Call this method twice a second."""
+        # A demoted primary rejects the write of `prove`, and in a cluster also the read below.
         self.exchange()  # first, because the caller may have been too busy to read
         now = self._clock()
         if self._expected:
