@@ -117,13 +117,12 @@ class Need(Enum):
     REQUIRED = auto()
     """The client's call cannot succeed without this reply, so it waits for as long as its timeout allows."""
     PARTIAL = auto()
-    """Without this reply, the client's call can still return a partial result.
+    """Marks a Redis command whose failure only makes a result incomplete, as in a listing of queues.
 
-    The call waits for an unresponsive cluster node only until the node has been silent for one timeout in
-    total. A listing therefore waits once, not in each of its round trips.
+    Such commands share one timeout for an unresponsive cluster node, however many round trips they take.
     """
     OPTIONAL = auto()
-    """The client's call can succeed without the command, and does not wait for an unresponsive node."""
+    """Marks a Redis command that may go unanswered: the client does not wait for a stalled cluster node."""
 
 
 @dataclass(slots=True, unsafe_hash=True)  # never changed, but a frozen class is slower to instantiate
@@ -139,7 +138,7 @@ class Command(Generic[T]):
     script: Script | None = None
     repeatable: bool = True
     caller: str = ""
-    """A random id that names the command's receipt in Redis, so that a resend has no effect; may be empty.
+    """For a script that must take effect only once, a random id for its receipt's key; otherwise empty.
 
     See :mod:`~chronosd.broker.tasks.once`.
     """
@@ -151,7 +150,7 @@ class Command(Generic[T]):
     """
 
     def with_need(self, need: Need) -> Command[T]:
-        """Returns a copy whose ``need`` sets how long a client waits for an unresponsive cluster node."""
+        """Returns a copy of the command, with its field ``need`` replaced."""
         return Command(self.words, self.parse, self.script, self.repeatable, self.caller, need, self.load)
 
 
@@ -280,7 +279,7 @@ The runner sends it the results of each attempt, or throws the attempt's BrokerE
 """
 
 Procedure = Generator[list[Command[Any]] | Attempt, list[Any], T]
-"""Any generator that a runner can execute: it yields lists of commands, or `Attempt` objects."""
+"""Any generator of Redis commands that a runner can execute."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -327,7 +326,8 @@ class Confirm:
         return replace(self, share=0.8 * min(3 * self.share, 1))  # a reduced share stays reduced
 
     def appended(self, commands: Sequence[Command[Any]], timeout_s: float) -> list[Command[Any]]:
-        """Appends WAIT, WAITAOF or both to one server's commands, if any of the commands is a script."""
+        """Appends WAIT, WAITAOF or both to one server's commands, so that their writes are confirmed."""
+        # Only the writes of scripts are confirmed.
         if not any(command.script for command in commands):
             return list(commands)
         # If both replicas and disk are requested, WAIT is sent too: WAITAOF alone would learn of a replica's

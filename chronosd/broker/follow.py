@@ -101,7 +101,7 @@ class MemberDone:
     result: bytes
     """The member's result, as base64 of its JSON; empty if the member returned nothing."""
     then: Sequence[NextTask] = ()
-    """The callback's ``on_dead_letter`` task, for when the members' results are too long to pass to it."""
+    """The ``on_dead_letter`` task for the group's callback, in case the members' results are too long."""
 
     @property
     def words(self) -> tuple[Any, ...]:
@@ -113,20 +113,13 @@ class MemberDone:
 
 @dataclass(frozen=True, slots=True)
 class GroupBegins:
-    """A follow-up that starts a group in a chain, by enqueueing the members that do not exist yet.
-
-    Every member's message repeats the previous result and the group's callback, which can be long. That part
-    is sent only once, because the request could otherwise time out.
-    """
+    """A follow-up that starts a group in a chain, by enqueueing the members that do not exist yet."""
 
     group: GroupSpec
     members: Sequence[tuple[TaskAddress, bytes]]
-    """Each member's queue, task id and delay, and the start of its encoded message, in order.
-
-    All members share the rest of the message. The task id also identifies the member in its group.
-    """
+    """For each member of the group, a pair: where to enqueue it, and the unshared start of its message."""
     before_index: bytes
-    """The JSON that each member's message has between its own start and the member's index in the group."""
+    """The JSON text that all members' messages share, from ``"chain_id":`` to ``"group_index":``."""
     after_index: bytes
 
     @property
@@ -140,7 +133,10 @@ class GroupBegins:
     @property
     def words(self) -> tuple[Any, ...]:
         """This follow-up, encoded as script arguments for follow.lua."""
+        # The text that all messages share is sent to Redis only once. It includes the previous result and the
+        # callback, so repeating it could make the request time out.
         stage = ("stage", *self.group.keys, len(self.members), *self.group.message)
+        # The task id in each address also identifies the member in its group.
         each = [word for address, own in self.members for word in (*address.words, own)]
         return (*stage, self.before_index, self.after_index, *each)
 
@@ -173,7 +169,7 @@ class GroupEnds:
     group: GroupSpec
     member_id: str
     then: Sequence[NextTask] = ()
-    """The callback's ``on_dead_letter`` task, enqueued if deleting the member archives the callback."""
+    """The ``on_dead_letter`` task to enqueue if this follow-up archives the group's callback."""
 
     @property
     def words(self) -> tuple[Any, ...]:
