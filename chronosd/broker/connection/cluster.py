@@ -378,8 +378,7 @@ class Nodes:
     def _ask_once(
         self, commands: Sequence[Command[Any]], confirm: Confirm | None, timeout_s: float
     ) -> Routing[tuple[list[Any], list[int]]]:
-        """Performs one round trip, and returns its results and the indexes of timed-out commands to try
-        again.
+        """Performs one round trip, and returns its results and the indexes of timed-out commands to retry.
 
         ``confirm`` makes the nodes wait for their replicas or disks.
         """
