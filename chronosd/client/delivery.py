@@ -233,13 +233,11 @@ def delivery(
 ) -> Attempts[None]:
     """Returns the procedure that sends batches, and stores the replies in their drafts.
 
-    Unanswered batches are resent until the monotonic time ``until``. A queue's batches with a key or a
-    debounce are sent one at a time, each with a new time limit. If one of those fails, so do the queue's
-    unsent batches.
-
     Args:
+        until: the monotonic deadline for resending. If the batches need several round trips to stay in order,
+            each round trip gets the same amount of time.
         maybe_enqueued: tasks of this call may be stored already, so a BrokerUnavailable must say so.
-        options: ``confirm`` and ``on_failure`` of :func:`~chronosd.broker.tasks.once.resend_until_answered`.
+        options: passed on to :func:`~chronosd.broker.tasks.once.resend_until_answered`.
     """
     send = _send if len(batches) == 1 else _send_in_rounds
     return send(batches, until, maybe_enqueued, options)
@@ -253,6 +251,7 @@ def _send_in_rounds(
         now, batches = _first_round(batches)
         yield from _send(now, until, maybe_enqueued, options)
         until = monotonic() + timeout_s
+        # If an ordered batch has failed, its queue's unsent batches fail too.
         for first in now if batches else ():
             if first.is_ordered and isinstance(error := first.drafts[0].reply, BrokerError):
                 batches = _without_queue(batches, first.drafts[0].queue, error)

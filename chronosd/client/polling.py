@@ -19,9 +19,9 @@ from chronosd.errors import BrokerError, BrokerUnavailable
 T = TypeVar("T")
 
 _SHARE, _CROWDED_SHARE = 0.05, 0.5
-"""The pause between polls, as a share of the time waited so far.
+"""The pause between polls of Redis, as a share of the time waited so far.
 
-It may grow to `_CROWDED_SHARE` while the process polls faster than `_COMMANDS_PER_S`.
+The second share is the maximum while the process exceeds `_COMMANDS_PER_S`.
 """
 
 _COMMANDS_PER_S = 1_000

@@ -79,9 +79,9 @@ async def areport_rejected(drafts: Iterable[Draft]) -> None:
 
 
 def _order_lock(drafts: Sequence[Draft]) -> asyncio.Lock:
-    """Returns the lock that keeps a slow ``before_enqueue`` hook from reordering enqueue calls.
+    """Returns the lock to hold while a call's ``before_enqueue`` hooks run.
 
-    Calls with a key or a debounce share one lock per event loop. Other calls get a new lock.
+    Only calls with a key or a debounce share a lock, because their tasks must stay in order.
     """
     if _in_hook.get() or not any(draft.new.flow and draft.new.flow.is_ordered for draft in drafts):
         return asyncio.Lock()

@@ -39,19 +39,16 @@ class TemporaryServer:
         self.replaced: set[str] = set()
         """The addresses of the real Redis servers whose clients or workers the current test redirected."""
         self.reached: set[str] = set()
-        """The application's Redis addresses whose clients the current test did not redirect."""
+        """The addresses of the application's real Redis servers that clients have used in this test."""
         self._workers: list[tuple[str, Callable[[], bool]]] = []
-        """For each `Worker` that a test has redirected: its real Redis address, and whether it runs."""
+        """(Real Redis address, ``is_running`` function) for each `Worker` on the tests' Redis server."""
         self.test_servers: set[str] = set()
         """The URLs of the Redis servers that fixtures have started. Their clients are never redirected."""
         self.worker_url = ""
         """The Redis URL of the fixture ``chronosd_worker``. While set, it replaces the temporary server's."""
         self._own_url = ""
         self._cores: dict[tuple[Core, str], Core] = {}
-        """The connections that each client uses in the current test.
-
-        The key is a pair of the client's original `Core` and `worker_url`.
-        """
+        """Caches ``client.core`` for the current test, keyed by (original core, `worker_url`)."""
         self._lock = threading.RLock()
         self._cleanup = ExitStack()
 
@@ -146,10 +143,8 @@ class _Redirected(Core):
 
 
 def _set_core(client: Any, core: Core) -> None:
-    """Sets ``client.core`` during a test. A copy for the temporary server is replaced by its original.
-
-    The copy must not outlast the test.
-    """
+    """The setter of ``client.core`` during a test."""
+    # A `_Redirected` must not outlast the test, so the client gets the core from which it was copied.
     vars(client)["core"] = core.original if isinstance(core, _Redirected) else core
 
 

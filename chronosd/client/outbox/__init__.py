@@ -53,17 +53,17 @@ _ROW_OPTIONS: Final = OPTIONS.keys() - {
     "timeout",
     *FlowOptions.__annotations__,
 }
-"""The enqueue options that are copied into an outbox row. Some, such as ``at``, are then converted."""
+"""The enqueue options that an outbox row takes over from the call."""
 
 _FINGERPRINT = re.compile(r'"fingerprint: ([0-9a-f]{64})":null')
 _DEFAULTS = re.compile(r'"defaults: ([^"]*)":null\}$')
-"""Extracts the names of the arguments that the caller omitted, from an outbox row's option ``trace``."""
+"""Finds the names of a task's omitted arguments in the result of `_context_of`."""
 
 _BACKOFF_FACTOR: Final = 5
-"""The pause in sending outbox tasks after a failed send, as a multiple of that send's duration.
+"""After a failed send, a client sends no outbox tasks for this many times the duration of that send.
 
-Tasks are sent right after each commit, so a silent Redis would otherwise delay every commit. A relay sends
-the tasks of the pause.
+Otherwise every commit would wait for an unresponsive Redis. The skipped tasks stay in the outbox table, and a
+relay sends them.
 """
 
 _backoff_until: WeakKeyDictionary[Drafter, float] = WeakKeyDictionary()
@@ -82,9 +82,11 @@ class OutboxRow(NamedTuple):
     options: str
     """The enqueue options that differ from the defaults, as a JSON object; times and durations in seconds.
 
-    The object always has ``namespace``, and may have ``expires_at``. ``receipt`` names the receipt of a task
-    with a custom id. ``digest`` is the hash for ``unique`` or ``debounce``; it defaults to the SHA-256 of the
-    column ``args``.
+    Besides the options, the object has the key ``namespace``, and may have these keys:
+
+    - ``expires_at``: when the task expires.
+    - ``receipt``: the name of the task's receipt, if the task has a custom id.
+    - ``digest``: the arguments' hash for ``unique`` or ``debounce``; default: the SHA-256 of ``args``.
     """
 
 
@@ -170,17 +172,15 @@ def _with_instants(task: NewTask, now_ms: int) -> NewTask:
 
 
 def _context_of(draft: Draft, payload: bytes) -> str:
-    """Encodes a task's trace context and headers as one string, for its outbox row.
-
-    The arguments' hash and the names of omitted arguments are encoded in the names of null headers. Older
-    daemons ignore those, but would reject unknown options.
-    """
+    """Encodes a task's trace context and headers, plus notes on its arguments, for its outbox row."""
     task, encoded, notes = draft.new, draft.new.headers, []
     if draft.fingerprint and draft.fingerprint != fingerprint(payload):
         notes.append(f"fingerprint: {draft.fingerprint}")
     if task.defaults:
         notes.append(f"defaults: {task.defaults}")
     if notes:
+        # Each note becomes the name of a header whose value is null. Older daemons ignore such headers, but
+        # would reject a row with unknown options.
         encoded = orjson.dumps({**headers.decode(encoded), **dict.fromkeys(notes)}).decode()
     return headers.attach(task.trace, encoded)
 

@@ -167,9 +167,9 @@ class Children:
         )
 
     def _ended(self, name: str, child: Chain | Group, wait: Wait) -> Calls[tuple[Wait, Reading | None]]:
-        """Returns the updated wait and the state of a child that has ended. Enqueues the child if necessary.
+        """Enqueues the child if necessary, and ends the attempt by raising `Sleep` if the child still runs.
 
-        While the child runs, it raises `Sleep` instead, which ends the attempt. The state is None if the
+        Once the child has ended, returns the updated wait and the child's state. That state is None if the
         child's workflow record is gone.
         """
         near, record = queues_of(child), None
@@ -193,10 +193,9 @@ class Children:
         return wait, reading
 
     def _refuse_to_resume(self, name: str) -> NoReturn:
-        """Archives a cancelled task that an operator has rerun, because the task cannot be resumed.
+        """Archives a rerun task that cannot be resumed, because its child was cancelled along with it.
 
-        Its child was cancelled with it. That child has not failed, and a new child would repeat finished
-        work.
+        Reporting the child as failed would be untrue, and starting it anew would repeat its finished work.
         """
         self._ledger.store_soon({Field.CANCEL: IN_WAIT.encode()})  # it still is a cancelled task
         refusal = SkipRetry(
@@ -232,7 +231,7 @@ class Children:
         return wait
 
     async def _send_fully(self, send: Callable[[Any], Awaitable[object]], first: object) -> None:
-        """Enqueues a child. A cancelled parent waits for Redis's reply, so that it can stop the child."""
+        """Enqueues a child by calling ``send(first)``, and shields that call from cancellation."""
         if self._core.is_recording:
             await send(first)
             return
@@ -242,11 +241,15 @@ class Children:
             await asyncio.shield(sending)
         except asyncio.CancelledError:
             if self._ledger.stopped_by in ("", "request"):
+                # The parent can stop the child only after Redis has stored it.
                 await asyncio.wait([sending])
             raise
 
     def _ordered_keys(self) -> Calls[list[tuple[str, str]]]:
-        """Returns (queue, key) for each key of an ordered queue that the task or an ancestor blocks."""
+        """Returns each (queue, key) that the task or its ancestors hold in a queue with ``ordered``.
+
+        No other task with such a key can start until its holder has ended.
+        """
         task, held = self._task, list[tuple[str, str]]()
         if is_recorded(task.id) and is_child(task.id):
             own = yield from request(self._core, self._waits.find_record(task.id, [task.queue]))

@@ -135,7 +135,7 @@ class Waits:
         return self._with_resends(read_record(self._namespace, record, is_brief=True))
 
     def read_left_children(self, child: Reading) -> Procedure[list[str]]:
-        """Reads the ids of the subtasks that archived tasks of the workflow ``child`` have left behind."""
+        """Reads the ids of a task's grandchildren, for which the dead letters in ``child`` were waiting."""
         return self._with_resends(read_left_children(self._namespace, child))
 
     def read_result(self, child: Reading) -> Procedure[bytes | None]:

@@ -119,7 +119,10 @@ class Race:
         return self._forget([*self._open()])
 
     def stop(self) -> Calls[list[Sleep]]:
-        """Cancels the children of a cancelled race. Returns a `Sleep` for each child that still runs."""
+        """Cancels the children of a cancelled `Task.first`.
+
+        Returns the `Sleep` exceptions with which the task waits for them to stop.
+        """
         sleeps = []
         for field in self._open():
             sleeps += yield from self._children.stop(field.removeprefix(Field.STEP))
@@ -171,10 +174,9 @@ class Race:
         ]
 
     def _poll(self, options: Sequence[_Option], race: Wait) -> Calls[tuple[list[_Event], dict[str, Sleep]]]:
-        """Checks these options of `Task.first`.
+        """Returns the events of those options of `Task.first` that have occurred.
 
-        Returns an event for each option that has occurred, and a `Sleep` for each other option, keyed by its
-        name.
+        Also returns the `Sleep` exception that each other option has raised, by option name.
         """
         events, sleeps = [], {}
         for option in options:

@@ -13,9 +13,9 @@ T = TypeVar("T")
 
 
 def request(core: Core, procedure: Procedure[T]) -> Calls[T]:
-    """Runs a procedure through the task's client, sync or async, and returns its result.
+    """Runs a procedure on a client's `Core`, for a sync or async handler.
 
-    The procedure's exceptions are not thrown into the calling generator, which therefore cannot catch them.
+    A ``try`` around ``yield from request(...)`` cannot catch the procedure's exceptions.
     """
     result: T = yield Blocking(core.drive, core.adrive, (procedure,))
     return result

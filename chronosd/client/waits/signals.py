@@ -51,8 +51,7 @@ class Signals:
     def take(self, name: str, unbegun: Wait, read: Read, wait: Wait | None) -> Calls[bytes]:
         """Polls for `Task.wait_for`: takes the signal's oldest unused value as the step's result.
 
-        Raises `Sleep` while there is no value, and returns ``null`` after the timeout. A late value stays for
-        a later wait. If the signal has the step's name, Redis accepts a late value only with ``append=True``.
+        Raises `Sleep` while there is no value. Returns ``null`` if none has arrived before the timeout.
 
         Args:
             unbegun: the wait as the current call describes it.
@@ -66,7 +65,7 @@ class Signals:
         signal = wait.signal or name
         while True:
             is_over = time_left(wait) <= 0
-            # Record the timeout first, so that no value is accepted after the last poll.
+            # Record the timeout first, so that after the last poll Redis accepts only appended values.
             if is_over and not wait.signal:
                 yield from request(self._core, self._waits.read_signal(self._task, name, is_last=True))
             try:
@@ -82,6 +81,7 @@ class Signals:
             # The script that stored a first value has already checked the deadline.
             is_plain = not wait.signal and value.position == 1
             may_be_late = is_over and not (is_new or is_plain)
+            # A value that has arrived after the timeout stays for a later wait.
             if may_be_late and (yield from is_late(self._core, value.arrived_at, wait.until)):
                 return NO_VALUE
             if self._ledger.taken.claim(signal, value.position, name):
@@ -89,14 +89,15 @@ class Signals:
                 return stored + SIGNAL_MARK
 
     def verify(self, name: str, stored: bytes) -> Calls[None]:
-        """Fails the task if a replayed ``wait_for`` finds the result of another type of step.
+        """Fails the task if a replayed ``wait_for`` finds the stored result of another type of step.
 
-        The signal must have the step's name. Its results end with `SIGNAL_MARK`, except timeouts and those of
-        version 0.4, which are recognized by the signal's hash field.
+        Use it only for a ``wait_for`` without ``signal=``.
         """
         is_given = self._ledger.store is None or self._core.is_recording  # a test has supplied the result
         if stored.endswith(SIGNAL_MARK) or is_given:
             return
+        # Timeouts and the results of version 0.4 lack the mark, but the task's hash then has a field for the
+        # signal.
         if not (yield from request(self._core, self._waits.read_signal(self._task, name, is_last=False))):
             reject_change(name, "wait_for", "another sort of step")
 
@@ -143,9 +144,9 @@ class Signals:
                     return value
 
     def _pass_over(self, signal: str, value: SignalValue) -> Calls[int]:
-        """Skips a signal's value that the console has addressed to another wait.
+        """Skips a signal's value that is meant for another wait, and returns the position to read next.
 
-        Deletes the value if that wait has ended. Returns where in the signal's values to read next.
+        The console can send a value to one specific wait. If that wait has ended, the value is deleted.
         """
         assert value.raw is not None
         if Field.STEP + value.wait in self._ledger.waits:

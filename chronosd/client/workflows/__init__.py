@@ -99,12 +99,12 @@ class WorkflowTask:
     delay_ms: int
     at_ms: int | None
     defaults: frozenset[str] = frozenset()
-    """A ``name=checksum`` item for each defaulted argument; see :mod:`chronosd.handlers.defaults`."""
+    """Marks the arguments that the caller left to their defaults; see :mod:`chronosd.handlers.defaults`."""
     flow: Flow | None = None
     given: Mapping[str, Any] | None = None
-    """The caller's options if the kind was given by name; else None.
+    """The options of a call by name, such as ``then("mail:send", ...)``; otherwise None.
 
-    At enqueueing, the client may merge them with the kind's declared options.
+    A client with ``declarations=True`` merges them with the kind's declared options.
     """
 
     @property
@@ -210,9 +210,9 @@ class Chain(Child):
         return [part.link() for part in self.tasks[1:] if any(tasks_of(part))]
 
     def first(self, chain_id: str) -> tuple[Message, WorkflowTask]:
-        """Returns the chain's first task as a message that carries the later links, and as it was added.
+        """Returns the message that starts the chain, and the first task's `WorkflowTask`.
 
-        The chain must begin with a task, or with an empty group, whose callback then comes first.
+        The message carries all later links. The chain must not begin with a group that has members.
         """
         first = numbered(self)[0]
         assert isinstance(first, WorkflowTask)
@@ -421,10 +421,8 @@ def _refusal(option: Option) -> str:
 
 
 def _check_later_expiry(where: str, task: WorkflowTask) -> None:
-    """Rejects a task that would expire during its delay.
-
-    It is for a workflow's tasks after the first, whose delays are rounded up to seconds.
-    """
+    """Rejects a task that would expire during its delay. Use it for a workflow's later tasks."""
+    # The delay of a later task is stored in whole seconds.
     delay_s = math.ceil(task.delay_ms / 1000)
     if task.flow and 0 < task.flow.expires_in_ms <= delay_s * 1000:
         raise InvalidTask(

@@ -114,7 +114,7 @@ class GroupPlan:
         self.beside: list[Command[Any]] = []
         """On a cluster, commands that add the workflow's queues to the set of all queues.
 
-        A script cannot, because that set may be on another node.
+        That set may be on another node, out of reach of the script that stores the group.
         """
         if drafter.namespace.is_cluster:
             self.beside.append(register_queues(drafter.namespace, queues_of(chain or group)))
@@ -251,7 +251,7 @@ def _callback_plan(group: Group, group_id: str) -> str:
 
 
 def _with_plan(parts: Sequence[WorkflowTask | Chain | Group]) -> list[dict[str, Any]]:
-    """Returns these tasks and groups as messages carry them, plus their options, for a size check."""
+    """Converts tasks and groups to chain links that include their options, for a size check."""
     links: list[dict[str, Any]] = []
     for part in parts:
         if isinstance(part, WorkflowTask):

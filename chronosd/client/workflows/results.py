@@ -27,9 +27,9 @@ class DerivedStatus:
 
     @classmethod
     def of(cls, any_id: str, reading: Reading) -> Self | None:
-        """Derives the status of a workflow or of one of its tasks; None if Redis stores the task itself.
+        """Derives the status of a workflow or one of its tasks; None if the task has its own hash.
 
-        ``reading`` is the workflow's state in Redis. For a task, it must cover only ``record.up_to(any_id)``.
+        ``reading`` is the workflow's state. For a task, it must exclude later tasks: see `Record.up_to`.
         """
         failure = reading.failure
         if any_id == reading.record.id:
@@ -55,9 +55,9 @@ class DerivedStatus:
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether `Client.result` should keep waiting.
+        """Whether `Client.result` should keep waiting, because a result may still come.
 
-        It also waits for the rerun of a failed predecessor.
+        That includes a task behind a dead letter, which an operator may rerun.
         """
         return self.state in (State.PENDING, State.ACTIVE)
 
