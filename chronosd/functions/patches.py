@@ -15,15 +15,15 @@ from chronosd.task import Task, running_task
 
 
 class Redirect(NamedTuple):
-    """A call such as ``f.using(...).enqueue()`` that was passed to a test's patch of ``f.enqueue``."""
+    """The context of a call ``f.using(...).enqueue()`` while a test's mock of ``f.enqueue`` handles it."""
 
     patched: object
     options: Mapping[str, Any]
     """The options of ``f.using(...)``. They apply if a test's mock of ``f.enqueue`` calls the original."""
     task: Task[Any] | None
-    """The task whose handler called ``enqueue``, if any.
+    """The running task when the mock of ``enqueue`` was called, if any.
 
-    If another task's handler runs inside that call, its enqueue calls must not get ``options``.
+    The redirect does not apply to other tasks, which a test may run within that call.
     """
 
 
@@ -43,9 +43,9 @@ def patched_origin(origins: Sequence[object], method: str) -> object | None:
 
 @contextmanager
 def redirected(origin: object, method: str, options: Mapping[str, Any]) -> Iterator[Callable[..., Any]]:
-    """Yields a test's mock of a method of the function ``origin``, for a call on ``origin.using(**options)``.
+    """Yields a test's mock of a method such as ``origin.enqueue``, for the ``with`` block to call.
 
-    If the mock calls the real method, the task still gets ``options``.
+    If the mock then calls the real method, the task is enqueued with ``options``.
     """
     token = _redirect.set(Redirect(origin, options, running_task.get()))
     try:
@@ -57,7 +57,7 @@ def redirected(origin: object, method: str, options: Mapping[str, Any]) -> Itera
 def options_in_effect(function: object, own: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns a function's enqueue options: normally ``own``.
 
-    If a test's mock passes on ``f.using(...).enqueue()``, they are the options of ``using``.
+    If a test's mock of ``f.enqueue`` calls the original, they are those of the caller's ``f.using(...)``.
     """
     redirect = _redirect.get() and _redirect_to(function)
     return own if redirect is None else redirect.options
