@@ -93,7 +93,7 @@ class Amount:
     whole: bool = False
     """Whether fractions of a second are rejected."""
     false_is_zero: bool = False
-    """Whether ``false`` means "off", and is stored as 0. The number 0 is still rejected below ``least``."""
+    """Whether the setting accepts ``false`` for "off", and stores it as 0, even if ``least`` is higher."""
 
     def read(self, value: Any) -> float:
         """Parses a setting's value into a number, and checks its limits. Raises ValueError."""

@@ -94,13 +94,13 @@ def _is_within(path: str, section: str) -> bool:
 def _remove_wrong_tasks(tree: Tree) -> None:
     """Removes each invalid schedule, and an invalid ``on_dead_letter``, from the parsed configuration.
 
-    The whole section is removed, because a default in place of the invalid value would describe a different
-    task. Clients then use the definition that the daemon has published in Redis.
+    Clients then use the definition that the daemon has published in Redis.
     """
     schedules = tree.data.get("schedules")
     names = list(schedules) if isinstance(schedules, dict) else []
     for loc in [("on_dead_letter",), *(("schedules", name) for name in names)]:
         if any(_is_within(problem.path, tree.location(loc).path) for problem in tree.problems):
+            # Removing only the invalid key would apply its default, and so describe a different task.
             _remove(tree.data, loc)
 
 

@@ -59,14 +59,13 @@ class Rate:
 
         If no period gives an integer, the count per day is rounded down.
 
-        The rate limits of keys and kinds are stored in this form for daemons of 0.2 and before. One rate in
-        any other form makes those daemons ignore all of a queue's stored limits.
-
-        If the exact rate were stored too, old and new daemons would space starts differently. Each would
-        mistake that for a changed limit, and start a task early.
+        The rate limits of keys and kinds must be stored in this form. Daemons of 0.2 and before ignore all of
+        a queue's stored limits if they find any other form.
         """
         periods = (self.period_s, *_UNITS) if self.period_s in _UNITS else _UNITS
         period_s = next((s for s in periods if (self.per_second * s).denominator == 1), 86_400)
+        # The exact rate cannot be stored beside the rounded one. Old and new daemons would compute different
+        # intervals between starts, mistake that for a changed limit, and start a task early.
         return Rate(Decimal(int(self.per_second * period_s)), period_s)
 
 

@@ -14,16 +14,15 @@ from pathlib import Path
 
 
 def working_directory(base: Path) -> Path | None:
-    """Returns the working directory, with its symlinks unresolved if possible; None if it has been deleted.
+    """Returns the working directory, preferably by a path through a symlink such as ``current``.
 
-    Args:
-        base: the configuration's directory. Its path is searched for the symlinks too, because systemd sets
-            no ``$PWD``.
+    Returns None if the directory has been deleted. ``base`` is the directory of the configuration file.
     """
     try:
         real = os.getcwd()
     except OSError:
         return None
+    # systemd sets no $PWD, but the configuration's path may go through the same symlink.
     names = (Path(os.environ.get("PWD", real)), base, *base.parents)
     linked = (name for name in names if name.is_absolute() and str(name) != real)
     return next((name for name in linked if os.path.realpath(name) == real), Path(real))
