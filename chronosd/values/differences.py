@@ -28,7 +28,7 @@ class Severity(IntEnum):
     """How serious a difference between a sent value and the received value is, in ascending order."""
 
     HARMLESS = auto()
-    """No data of the caller is lost, or an untyped value just takes its JSON form (tuple to list)."""
+    """The received value differs only in a minor way, as when an untyped tuple arrives as a list."""
     INTENDED = auto()
     """The decoded value differs from the original because the application's own serializer changes it."""
     DROPPED = auto()
@@ -36,7 +36,7 @@ class Severity(IntEnum):
     CHANGED = auto()
     """The receiver gets a different value or type."""
     REPLACED = auto()
-    """Decoding yields a default or a masked secret, which could be mistaken for the original value."""
+    """The receiver gets a default or a masked secret, and could mistake it for the value that was sent."""
     UNSTORABLE = auto()
     """A dict key is not a string, and no declared type restores it."""
 
@@ -58,9 +58,9 @@ class _Position(NamedTuple):
     hints: list[Any]
     """The types that are declared for this part of the compared value, with unions split up."""
     is_input: bool = False
-    """Whether this part of the original value is raw input for validators, which may normalise it."""
+    """Whether this part of the sent value has yet to pass through validators, which may change it."""
     is_validated: bool = False
-    """Whether this part of the original value is inside a pydantic instance, and so already validated."""
+    """Whether this part of the sent value is inside a pydantic instance, and so was validated already."""
     is_exact: bool = False
     is_serialized: bool = False
     """Whether a serializer of the application writes this value, or a value that contains it."""
@@ -84,8 +84,8 @@ def is_equal(sent: Any, arrived: Any) -> bool:
 def mismatch(expected: str, value: Any, path: str) -> str:
     """Formats a type error such as ``expected int, got str '1'``.
 
-    Only booleans and short numbers are shown, also in the form of strings. No value is shown if ``path`` or
-    ``expected`` suggests a secret, as ``args.pin`` does.
+    The message includes the value only if it looks like a boolean or a short number. It never does if
+    ``path`` or ``expected`` suggests a secret, as ``args.pin`` does.
     """
     if value is None:
         return f"expected {expected}, got None"
@@ -102,10 +102,9 @@ def differences(
     """Yields the differences between a sent and a received value, except conversions to the declared type.
 
     Args:
-        exact_keys: rate a dict key that turns into a string as `Severity.UNSTORABLE`. By default, that is
-            harmless in an untyped dict.
-        exact: also report conversions such as ``"5"`` to ``5``, unless a validator makes them, or they only
-            change a collection's type.
+        exact_keys: report it as `Severity.UNSTORABLE` if a dict key such as ``1`` arrives as a string.
+        exact: report conversions too, such as ``"5"`` to ``5``. Changes by validators remain exempt. So do
+            conversions to a declared collection type, such as a tuple to a list.
         name: what errors call the value.
     """
     if type(sent) is dict and type(arrived) is declared and not (exact_keys or exact) and has_fields(arrived):

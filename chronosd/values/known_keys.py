@@ -60,9 +60,9 @@ def known_keys(form: WrittenForm) -> KnownKeys | None:
 def _known_keys(
     form: WrittenForm, schemas: Sequence[Schema], made: dict[frozenset[int], KnownKeys | None]
 ) -> KnownKeys | None:
-    """Collects the JSON keys that any of ``schemas`` accepts; None if unknown keys need no check there.
+    """Collects the JSON keys that any of ``schemas`` accepts; None for a type such as ``list[int]``.
 
-    The schemas are parts of the type that ``form`` describes. ``made`` caches the results.
+    ``form`` describes the enclosing type. ``made`` caches the results.
     """
     by_id = {id(choice): choice for schema in schemas for choice in form.alternatives(schema, _sees_all_keys)}
     choices = by_id.values()

@@ -15,19 +15,19 @@ from typing import Any
 OPAQUE = "chronosd:opaque"
 RETRIES = "chronosd:retries"
 SENT = "chronosd:sent"
-"""The key of the Celery task's id in the result of a task from the console's enqueue form."""
+"""A key in the result of a task with the header `FROM_FORM`. Its value is the new Celery task's id."""
 FROM_FORM = "chronosd:form"
-"""The task header that marks a Celery call as coming from the console's enqueue form.
+"""The header of a task with which the console's enqueue form starts a Celery task.
 
-The marked task only sends Celery's message, and returns the Celery task's id. The mark is a header because
-chronosd 1.1.0 would reject an extra argument.
+The console's task only sends Celery's message, and returns the new id. This is a header because chronosd
+1.1.0 would reject an extra argument.
 """
 CALL_FORM = '{"args": [...], "kwargs": {...}}'
 
 _KEY = f',"{OPAQUE}":'
-"""The text that precedes Celery's message in a payload.
+"""The text with which Celery's message begins in a task's JSON arguments.
 
-No JSON string contains it: its quotes would be escaped.
+A string value cannot contain this text, because its quotes would be escaped.
 """
 _COUNT = re.compile(rf'\{{"{RETRIES}":(\d{{1,18}}),'.encode())
 
@@ -61,6 +61,6 @@ def without_opaque(args: Any) -> Any:
 
 
 def before_opaque(start: str) -> str:
-    """Prepares a truncated payload, ``start``, for display, by removing Celery's message and retry count."""
+    """Prepares truncated JSON arguments for display: hides a Celery task's raw message and retries."""
     shown = start.partition(_KEY)[0]
     return "{" + shown.partition(",")[2] if shown.startswith(f'{{"{RETRIES}":') else shown

@@ -120,9 +120,8 @@ def canonical_fields(fields: Mapping[str, Any], raw: bytes) -> bytes:
 def stable_part(value: Any, raw: bytes, again: bytes) -> bytes:
     """Returns the JSON of ``value`` without the fields that change each time it is encoded.
 
-    ``raw`` and ``again`` are two canonical encodings, which differ if a serializer encrypts a field. Even the
-    matching parts of such a field are left out: a timestamp or an encryption key's name may match now, but
-    differ in another process.
+    ``raw`` and ``again`` are two canonical encodings of the value. They differ if a serializer encrypts a
+    field, for example.
     """
     if raw == again:
         return raw
@@ -338,13 +337,15 @@ def _arranged(original: Any, dumped: Any, *, sort_keys: bool) -> Any:
 
 
 def _common(original: Any, first: Any, second: Any) -> Any:
-    """Compares two JSON forms of *original*, and leaves out the parts that differ, such as encrypted fields.
+    """Returns the data that is equal in ``first`` and ``second``, for `stable_part`.
 
-    If a serializer writes a scalar as an object, that object is compared as a whole.
+    Both are decoded JSON of *original*. They can differ, as when a serializer encrypts a field.
     """
     if first == second or isinstance(original, Iterator):  # the first encoding has exhausted an iterator
         return first
     if isinstance(first, dict) and isinstance(second, dict):
+        # If a serializer has written a scalar as an object, all keys of that object are left out. A timestamp
+        # or an encryption key's name may be equal now, but differ in another process.
         children = _children(original) or {}
         return {key: _common(children[key], first[key], second.get(key)) for key in first if key in children}
     if all(isinstance(form, list | tuple) for form in (original, first, second)):

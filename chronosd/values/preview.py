@@ -77,9 +77,9 @@ def _shortened(text: str, characters: int) -> str:
 
 
 def of_value(value: Any) -> str:
-    """Formats a value as JSON-like text for display, without escapes, in at most `MAX_BYTES`.
+    """Formats a value as JSON-like text for display, in at most `MAX_BYTES`.
 
-    It reads only the parts that it shows.
+    Quotes and newlines in strings are not escaped. It reads only the parts that it shows.
     """
     for characters, items in _LIMITS:
         text = _beginning(_parts(value, characters, items, is_nested=False))

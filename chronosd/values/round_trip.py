@@ -86,18 +86,17 @@ def encode_as(declared: Any, value: Any, name: str, max_bytes: int, *, must_fit:
 def encode_exactly(
     declared: Any, value: Any, name: str, max_bytes: int, *, is_default: bool = False
 ) -> bytes:
-    """Encodes a function's argument as JSON, and checks strictly that decoding restores it.
+    """Encodes a function's argument as JSON, and raises InvalidTask if decoding would not restore it.
 
     Unlike :func:`encode_as`, it rejects conversions such as ``"5"`` to an ``int``, and models that change
     when they are validated again. Where no type is declared, it accepts only JSON values.
 
-    The application's own serializers may change a value. A field that is lost, as when the declared class
-    lacks it, only causes a warning.
+    It tolerates changes that the application's own serializers make. It only warns of a field that is lost,
+    as when the declared class lacks it.
 
     Args:
-        is_default: the value is the parameter's default. Changes by serializers, lost fields and Django's
-            lazy strings are then errors too. The caller omits a rejected default from the payload, and the
-            worker uses its own.
+        is_default: also reject those changes and lost fields, and Django's lazy strings. Pass it for a
+            parameter's default, which need not be sent, because the worker has its own.
     """
     check_size(value, name, max_bytes)
     if is_default and any(is_lazy_text(part) for _, part in walk(value, name)):
@@ -121,13 +120,12 @@ def encode_unchecked(value: Any) -> bytes:
 
 
 def _encode_for(declared: Any, value: Any, name: str, max_bytes: int) -> tuple[Encoder, bytes]:
-    """Encodes a value for a declared type, and returns the encoder and the JSON.
-
-    All bytes are written as base64 if that is what makes the value arrive equal, as with ``str | bytes``.
-    """
+    """Encodes a value for a declared type, and returns the encoder and the JSON."""
     encoder = Encoder(value, name, max_bytes)
     raw = encoder.encode()
     if declared is not Any and _has_text_or_bytes(declared) and not _arrives_equal(declared, value, raw):
+        # With a type such as `str | bytes`, bytes that were written as text would be read as a string. So try
+        # again with all bytes in base64.
         binary = Encoder(value, name, max_bytes, all_bytes=True)
         if _arrives_equal(declared, value, as_binary := binary.encode()):
             return binary, as_binary
@@ -222,10 +220,10 @@ def _warn(encoder: Encoder, part: Any, declared: Any, problem: str) -> None:
 
 
 def is_first_warning(name: str, value: Any, declared: Any = Any) -> bool:
-    """Whether to warn that a value does not arrive equal, which each process does only once per case.
+    """Whether this process has yet to warn that JSON changes such a value. Records the warning.
 
-    A case consists of ``name``, the value's class and the declared type. The call records the case. After
-    `_MAX_WARNINGS` cases, it always returns False.
+    Values are alike if they have the same name in messages, class and declared type. After `_MAX_WARNINGS`
+    warnings, it always returns False.
     """
     key = name, repr(type(value)), repr(declared)
     if key in _warned or len(_warned) >= _MAX_WARNINGS:
