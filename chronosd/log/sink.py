@@ -61,10 +61,9 @@ class Sink:
     """Writes whole lines to one descriptor; drops and counts those that cannot be written at once.
 
     Args:
-        wait_every_s: set for a developer's terminal, which a burst of tasks fills faster than it scrolls. The
-            sink then accepts lines longer than `MAX_LINE`, and waits for room. It waits at most one second
-            per line, and at most one second every ``wait_every_s`` seconds. After a timeout, it does not wait
-            again until a whole line has been written.
+        wait_every_s: lets the sink wait for room, for up to one second in each period of this length. The
+            sink then also accepts lines longer than `MAX_LINE`. This suits a developer's terminal, which a
+            burst of tasks fills faster than it scrolls.
     """
 
     def __init__(
@@ -151,6 +150,8 @@ class Sink:
 
     def _send_with_wait(self, fd: int, data: bytes, every_s: float) -> int:
         now = time.monotonic()
+        # A line waits for at most one second. After a timeout, no new waiting time is granted until a whole
+        # line has been written.
         if self._is_flowing and now >= self._renew_at:
             self._wait_left_s, self._renew_at = _MAX_WAIT_S, now + every_s
         poller, sent, until = _poll(), 0, now + self._wait_left_s

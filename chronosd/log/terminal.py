@@ -48,7 +48,7 @@ _REDUNDANT = "worker could not load"
 """An event that is left out, because it always follows ``worker died``, which gives the same cause."""
 _IN_PROCESS = "running tasks in this process, without a daemon"
 _NO_CRASH = (None, 9, 15)
-"""The signals (none, SIGKILL, SIGTERM) that indicate no crash when a worker's exit was planned."""
+"""The values of ``signal`` that are normal in the log event ``worker ended``: none, SIGKILL and SIGTERM."""
 _BLOCKS = ("problems", "stack", "exception")
 """Fields that are printed below the line."""
 _DIM, _RED, _GREEN, _YELLOW = 2, 31, 32, 33
@@ -256,7 +256,10 @@ def _edit(*, clear: bool = False) -> str:
 
 
 def edited() -> str:
-    """Returns a log prefix such as ``tasks.py changed: `` once per edit in ``run --reload``; else empty."""
+    """Returns a prefix such as ``tasks.py changed: `` for a log line about a reload.
+
+    It is empty if no source file was edited since the previous call.
+    """
     return f"{edit} changed: " if (edit := _edit(clear=True)) else ""
 
 
