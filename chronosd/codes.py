@@ -46,12 +46,12 @@ class Harm(Enum):
     BY_COUNT = auto()
     """The more tasks the problem affects, the higher ``doctor`` lists it.
 
-    A warning's tasks are only delayed, so they count for less than an error's.
+    The tasks count for less if ``doctor`` rates the problem as a warning, because they are only delayed.
     """
     STOPS_QUEUE = auto()
     """The problem stops a whole queue or worker, so ``doctor`` lists such an error at the top."""
     NEEDS_OPERATOR = auto()
-    """Work stays undone until an operator acts, so ``doctor`` lists even a warning as high as an error."""
+    """Work stays undone until an operator acts, so the tasks count in full even if it is only a warning."""
     STANDING = auto()
     """The warning describes a lasting condition. The console does not list it as urgent."""
 
@@ -93,7 +93,7 @@ class Code:
     quotes_errors: bool = False
     """Whether ``doctor``'s text for this problem may quote an error of the application.
 
-    The console then does not treat its backticks as markup, as for any problem that names a task or kind.
+    The console shows such a text verbatim, instead of treating backticks as markup.
     """
 
 

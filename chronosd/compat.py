@@ -60,7 +60,7 @@ def doctor_with_old_keys(report: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def meaning_with_old_keys(meaning: Mapping[str, Any]) -> dict[str, Any]:
-    """Adds the old key ``at once``, an alias of ``concurrency``, to ``meaning`` in ``check --json``."""
+    """Adds ``at once``, the old name of ``concurrency``, to ``check --json``'s explanation of settings."""
     return {**meaning, "at once": meaning["concurrency"]}
 
 

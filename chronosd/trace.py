@@ -149,15 +149,16 @@ def _tracer_of(provider: Any) -> Any:
 def of_call(queue: str | None = None) -> str:
     """Returns the trace context to store with the tasks of an enqueue call.
 
-    If OpenTelemetry is tracing, that is a new span ``send <queue>``, and otherwise the caller's context. The
-    span lasts until a ``@sends`` enqueue method returns. Without such a method it ends at once, because the
-    tasks are sent after a commit.
+    If OpenTelemetry is tracing, that is the context of a span ``send <queue>``. Otherwise it is the caller's
+    own context.
     """
     if "opentelemetry.trace" not in sys.modules:
         return _current.get()
     call = _sending.get()
     if call is not None and call.is_open:
         return call.trace(queue)
+    # Outside a method with `@sends`, the span ends at once. An outbox task, for example, is sent only after
+    # its transaction has committed.
     with _Send() as call:
         return call.trace(queue)
 
@@ -165,7 +166,7 @@ def of_call(queue: str | None = None) -> str:
 def of_workflow() -> str:
     """Returns the trace context for the tasks of a new chain or group.
 
-    That is the ``send`` span of the enqueue method in progress, if any, and otherwise the caller's context.
+    A call such as `Client.enqueue_chain` uses its ``send`` span. `Task.run` uses the current context.
     """
     call = _sending.get()
     return call.trace(None) if call is not None and call.is_open else current()

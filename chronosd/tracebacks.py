@@ -103,12 +103,9 @@ def fold_libraries(text: str) -> str:
 
 
 def _worth_showing(stacks: list[list[int]], library: dict[int, str]) -> set[int]:
-    """Returns the indexes of the stack frames that `fold_libraries` keeps.
-
-    It keeps the application's frames. Some installed packages may be the application's too: those that it
-    calls directly, and the outermost one of the last exception. Each stack keeps its last frame in each of
-    them.
-    """
+    """Returns the indexes of the stack frames that may be the application's code, for `fold_libraries`."""
+    # An installed package may be the application's too: if the application calls it directly, or if it is the
+    # outermost package of the last exception. Each stack keeps its last frame in such a package.
     called: set[str] = set()
     for stack in stacks:
         names = [library[index] for index in stack if library[index] not in ("python", "chronosd")]
