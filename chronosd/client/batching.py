@@ -90,7 +90,7 @@ class Batcher:
         await anext(self._lifetime)
 
     async def aclose(self) -> None:
-        """Waits for the calls in progress, and closes the connection."""
+        """Waits for the calls of `send` that are in progress, and closes the connection."""
         if self._senders:
             await asyncio.wait(self._senders.values())
         await self._lifetime.aclose()

@@ -37,9 +37,8 @@ class Waiter:
 
     def run(self, name: str, child: Any, type_: Any) -> Any:
         """Enqueues a child once, and waits for its result: see `chronosd.Task.run`."""
-        if not (
-            isinstance(child, Call) and self._steps.ledger.has_result(name)
-        ):  # a replay needs only the call's result type
+        # A replay needs only the call's result type.
+        if not (isinstance(child, Call) and self._steps.ledger.has_result(name)):
             child = as_workflow(name, child)
         wanted = declared_result(child) if type_ is None else type_
 

@@ -21,7 +21,7 @@ has cleaned up. Errors belong to the handler: they run its ``finally`` blocks as
     a cancellation before the open waits          not reached                 a failure of the clean-up
     the failure of a clean-up's step or child     run                         a retry or a failure
 
-A failure that is a *decision* is a dead letter that bulk reruns leave out. A handler *names* cancellations if
+A failure that is a *decision* leaves a dead letter that bulk reruns skip. A handler *names* cancellations if
 it refers to their exception class, as in ``except CancelledError``. *In place* means in the same attempt.
 """
 

@@ -1,9 +1,9 @@
 """Counts new dead letters by their decision, so that alerts can tell decisions from failures.
 
-A *decision* is a dead letter that is not a plain failure, such as a cancelled task or a child whose parent
-has handled its failure. No worker can count decisions, because clients cancel waiting tasks, and a parent
-handles a failure after its child has ended. They are therefore read from the set ``archived``, and every
-daemon counts all dead letters of a queue.
+A *decision* is a dead letter's cause other than a plain failure, such as a cancellation, or a failure that a
+parent has handled. No worker can count decisions, because clients cancel waiting tasks, and a parent handles
+a failure after its child has ended. They are therefore read from the set ``archived``, and every daemon
+counts all dead letters of a queue.
 """
 
 from __future__ import annotations

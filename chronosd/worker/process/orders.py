@@ -102,9 +102,8 @@ def cancel_entries(worker: WorkerState, entries: NamedEntries) -> None:
         if run is not None:
             cancel(worker, run)
         else:
-            worker.writes.requeue(
-                key, stop_reading(worker, key)
-            )  # the script finds that the task is cancelled, and ends it
+            # The script finds that the task is cancelled, and ends it.
+            worker.writes.requeue(key, stop_reading(worker, key))
 
 
 def _find(worker: WorkerState, entries: NamedEntries) -> Iterator[tuple[EntryKey, Run | None]]:
