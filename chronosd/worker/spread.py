@@ -49,6 +49,7 @@ _PAUSE_FACTOR = 15
 """A factor that spaces out a busy worker's tries to pass a ``max_in_flight`` slot to another worker.
 
 It multiplies the duration of the last try, so an unwanted slot is idle for at most a sixteenth of the time.
+It does not apply while a sibling has fewer tasks.
 """
 
 Ended = Mapping[int, Sequence[Run | None]]

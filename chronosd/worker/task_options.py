@@ -18,7 +18,7 @@ _log = get_logger("chronosd.worker")
 def declared_options(config: Config, report: Declared | None = None) -> Declared:
     """Returns the declared options of each kind that the daemon enqueues itself, as for a schedule.
 
-    The handlers must be loaded. The result also includes their settings from ``report`` (`Registry.report`).
+    The handlers must be loaded. The result also includes everything in ``report`` (`Registry.report`).
     """
     found = dict(report or {})
     enqueued = {kind for _, kind, _ in config.enqueued} | {

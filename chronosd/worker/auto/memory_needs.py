@@ -64,7 +64,8 @@ Such tasks may be smaller than estimated, and lower estimates let more of them s
 _LEFTOVER_S = 10.0
 """The half-life of the memory that is still counted for a kind after its tasks have ended.
 
-Memory that stays allocated for long is probably a cache, and not part of each task's size.
+It applies only if the allocator regularly returns its free blocks to the system. What stays allocated is then
+probably a cache, and not part of each task's size.
 """
 _AFTER_KILL_S = 60.0
 """The usual cap on how long a kind's memory estimates stay raised after an out-of-memory kill.
