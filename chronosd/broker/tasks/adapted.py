@@ -143,8 +143,8 @@ def claim_end(queue: QueueKeys, task_id: str, entry: bytes) -> Command[bool]:
 def pass_to_reporter(queue: QueueKeys, task: StoppedTask, reporter: str) -> Command[str]:
     """Records why a task was stopped, and passes its entry to the consumer ``reporter``, if one is given.
 
-    The result is the task's id, also for a repeated call. If another consumer owns the entry, or the run has
-    not set the start mark, nothing changes and the result is empty.
+    The result is the task's id, also if ``reporter`` already has the entry. If another consumer owns the
+    entry, or the run has not set the start mark, nothing changes and the result is empty.
     """
     mark = f"{task.stop} {task.detail}".rstrip()
     args = [GROUP, queue.task_prefix, task.entry, task.consumer, reporter, mark, task.stack]

@@ -96,7 +96,7 @@ class PendingEntry(NamedTuple):
     free_starts: bytes | None
     requeues: bytes | None
     cancel: bytes | None = None
-    """The stream entry of the task's cancelled run; None if the task was not cancelled.
+    """The stream entry of the task's cancelled run, or a placeholder; None if the task was not cancelled.
 
     A cancelled task with a clean-up also has None, because it must run again to clean up.
     """

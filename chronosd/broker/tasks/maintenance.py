@@ -134,7 +134,8 @@ def trim(
     Args:
         age_s: how long archived tasks are kept; None for no limit. For completed tasks, pass 0 to delete
             those whose retention has ended.
-        keep: the maximum number of tasks to keep; 0 for no limit. The oldest tasks are deleted first.
+        keep: the maximum number of tasks to keep; 0 for no limit. The oldest tasks are deleted first; for
+            completed tasks, that order is approximate.
     """
     age: Any = "" if age_s is None else round(age_s * 1000)
     args = [queue.task_prefix, int(state), age, keep, limit]

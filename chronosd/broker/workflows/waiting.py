@@ -109,7 +109,7 @@ def read_next_signal(queue: QueueKeys, task_id: str, name: str, position: int) -
 
 
 def drop_signal(queue: QueueKeys, task_id: str, name: str, value: bytes, position: int = 1) -> Command[None]:
-    """Deletes a signal's value that the task has rejected, so that a new value can be sent. Idempotent.
+    """Deletes a signal's value that the task cannot use, so that a new value can be sent. Idempotent.
 
     ``position`` says which of the signal's values to delete, from 1. Nothing is deleted unless it equals
     ``value``.
