@@ -132,7 +132,7 @@ class Nested(BaseModel):
     x: str = Field("", validation_alias=AliasPath("outer", 0))
 
 
-class SignalResult(BaseModel):
+class Receipt(BaseModel):
     amount: Decimal
     at: datetime
 
@@ -327,7 +327,7 @@ NOON = datetime(2027, 3, 1, 12)
 @pytest.mark.parametrize(
     ("value", "arrives"),
     [
-        (SignalResult(amount="9.996", at=NOON.replace(microsecond=5)), {"amount": 10, "at": NOON}),
+        (Receipt(amount="9.996", at=NOON.replace(microsecond=5)), {"amount": 10, "at": NOON}),
         (model(list[Annotated[float, PlainSerializer(round)]], [1.2]), {"x": [1]}),
         (
             model(Annotated[list[int], PlainSerializer(lambda ids: sorted(set(ids)))], [2, 1, 1]),
@@ -383,7 +383,7 @@ def test_other_changes_are_refused_by_functions_and_get_a_warning_elsewhere(valu
 
 
 def test_a_serializer_excuses_only_its_own_field():
-    class Order(SignalResult):
+    class Order(Receipt):
         price: Price
 
     with pytest.raises(InvalidTask, match=r": value\.price\.cents"):
