@@ -71,7 +71,7 @@ class _Queue:
     keeps_foreign: bool
     """Whether to keep the limits per key or kind that another daemon has stored for the queue in Redis.
 
-    Normally, this daemon overwrites such limits once nobody renews them.
+    Otherwise, this daemon overwrites such limits once no daemon has renewed them for `ABANDONED_S`.
     """
     is_behind: bool = False
     checked: Checked | None = None
@@ -236,7 +236,7 @@ def _must_store(queue: _Queue, now: float, *, is_serving: bool) -> bool:
 def _compare_limits(queue: _Queue, state: Maintained | None, now: float) -> None:
     """Records in ``queue`` whether a later pass must write this daemon's limits per key or kind to Redis.
 
-    That is normally needed if Redis has no limits, or has other limits that nobody renews.
+    That is normally needed if Redis has no limits, or has different limits that no daemon renews.
     """
     earlier, was_watching = queue.foreign, now - queue.seen_at < RENEW_S
     queue.foreign, queue.seen_at = None, now
