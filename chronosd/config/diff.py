@@ -43,18 +43,18 @@ _NAMED = ("queues", "pools", "handlers", "schedules")
 class Change:
     """One setting that differs between two configurations.
 
-    ``old`` and ``new`` are formatted for the log. ``old`` is empty if an item such as a queue was added, and
-    ``new`` is empty if it was removed.
+    ``old`` and ``new`` are formatted for the log. ``old`` is None if an item such as a queue was added, and
+    ``new`` is None if it was removed.
     """
 
     path: str
-    old: str
-    new: str
+    old: str | None
+    new: str | None
 
     def __str__(self) -> str:
-        if not self.old:
+        if self.old is None:
             return f"{self.path}: added{f' ({self.new})' if self.new else ''}"
-        return f"{self.path}: {f'{self.old} to {self.new}' if self.new else 'removed'}"
+        return f"{self.path}: {f'{self.old} to {self.new}' if self.new is not None else 'removed'}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +84,9 @@ def difference(old: Config, new: Config) -> Difference:
 
 def _has_only_moved(change: Change, old: Config, new: Config) -> bool:
     """Whether a relative path differs only because the file is in another release directory now."""
-    return old.base != new.base and change.old.replace(str(old.base), str(new.base)) == change.new
+    if change.old is None or old.base == new.base:
+        return False
+    return change.old.replace(str(old.base), str(new.base)) == change.new
 
 
 def _refused(new: Config, change: Change) -> str:
@@ -110,9 +112,9 @@ def _named(section: str, old: Mapping[str, Any], new: Mapping[str, Any]) -> Iter
     for key in [*old, *(key for key in new if key not in old)]:
         path = f"{section}.{key}"
         if key not in new:
-            yield Change(path, _text(old[key]), "")
+            yield Change(path, _text(old[key]), None)
         elif key not in old:
-            yield Change(path, "", _text(new[key]))
+            yield Change(path, None, _text(new[key]))
         elif old[key] != new[key]:
             yield from _section(f"{section}.", key, old[key], new[key])
 
@@ -134,7 +136,7 @@ def _section(prefix: str, name: str, old: Any, new: Any, info: Any = None) -> It
     info = info or Config.model_fields.get(name)
     if name in Config.model_fields and info.alias:
         path = info.alias.removesuffix("[]")
-    yield Change(path, _text(old, info), _text(new, info))
+    yield Change(path, _text(old, info) or None, _text(new, info) or None)  # an empty title is not set
 
 
 def _marks(info: Any) -> list[Any]:
@@ -170,7 +172,7 @@ def _text(value: Any, info: Any = None) -> str:
     if isinstance(value, PoolConfig):
         return f"queues {_text(value.queues)}"
     if isinstance(value, HandlerConfig):
-        return value.path or "set"  # an empty text would mean that the entry is absent
+        return value.path
     if isinstance(value, DeadLetterConfig):
         return f"{value.kind} in queue {value.queue}"
     if isinstance(value, ScheduleConfig):
@@ -181,4 +183,6 @@ def _text(value: Any, info: Any = None) -> str:
         return "set"
     if isinstance(value, tuple | list):
         return "[" + ", ".join(map(str, value)) + "]"
+    if value == "" and info is ScheduleConfig.model_fields["key"]:  # `key: false` is parsed as an empty key
+        return "false"
     return "none" if value is None else mask(str(value), is_url=True)

@@ -47,7 +47,14 @@ def test_an_entry_that_only_overrides_a_declaration_is_told_as_added_or_removed(
     declared = "queues: [default]\nhandlers: [app.tasks]\n"
     overridden = "queues: [default]\nhandlers: [app.tasks, {mail: {timeout: 5s}}]\n"
     assert change(overridden, declared).lines == ("handlers.mail: removed",)
-    assert change(declared, overridden).lines == ("handlers.mail: added (set)",)
+    assert change(declared, overridden).lines == ("handlers.mail: added",)
+
+
+def test_a_schedule_that_turns_its_key_off_is_told_as_changed() -> None:
+    declared = BASE + "schedules: {a: {every: 1h, kind: mail}}\n"
+    keyless = declared.replace("kind: mail", "kind: mail, key: false")
+    assert change(declared, keyless).lines == ("schedules.a.key: none to false",)
+    assert change(keyless, declared).lines == ("schedules.a.key: false to none",)
 
 
 def test_what_follows_a_dead_letter_is_told() -> None:
