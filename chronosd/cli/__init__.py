@@ -4,14 +4,20 @@
 ``commands``. Commands raise the library's errors and print only results. They reach Redis through the client
 and the inspector, and the daemon through :mod:`chronosd.ipc.control_client`.
 
-``toolkit/`` has the tools for writing a command. Everything else is a command, in a module or package of its
-name, except::
+These modules and packages each implement the command of their name::
 
+    actions  bench/  check  completion  console  daemons  demo/  doctor  enqueue
+    files  init  outbox  queue  run/  schedule  task/  top/  workflow
+
+The others are::
+
+    toolkit/                       the tools for writing a command
     control                        the commands that use the daemon's control socket
     drop_index                     ``queue drop-index``
     manual                         ``help``
+    manual_search                  ranks the manual's sections for ``help``
     check_imports                  the import check of ``check``
-    check_explanation              what ``check`` says about valid settings
+    check_explanation              how ``check`` explains valid settings
     starter/                       the files that ``init`` copies
     collector                      postpones the first garbage collection, for a faster start
 

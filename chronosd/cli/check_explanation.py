@@ -26,7 +26,7 @@ from chronosd.wording import counted, first_names
 
 
 def describe(config: Config, handlers: dict[str, Any]) -> list[tuple[str, str]]:
-    """Explanations as pairs of a subject and a sentence."""
+    """Explains the settings, as a list of (subject, sentence)."""
     has_native = not handlers or not all(handler.get("adapted") for handler in handlers.values())
     return [
         ("server", f"{mask(config.redis.url, is_url=True)}, keys under {config.namespace}:"),
@@ -53,7 +53,7 @@ def describe(config: Config, handlers: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def django_project(loaded: dict[str, str | None]) -> list[tuple[str, str]]:
-    """Names the settings and the URLconf that the import check has loaded."""
+    """Returns a line that names the Django settings and the URLconf that the import check has loaded."""
     if not loaded:
         return []
     urlconf = f"the URLconf {loaded['urlconf']}" if loaded["urlconf"] else "no URLconf"
@@ -61,7 +61,11 @@ def django_project(loaded: dict[str, str | None]) -> list[tuple[str, str]]:
 
 
 def declarations(config: Config, handlers: dict[str, Any]) -> list[tuple[str, str]]:
-    """Says whether declared options apply by name, and recommends it if that would make a difference."""
+    """Returns a line that explains whether tasks enqueued by name get their kind's declared options.
+
+    The line recommends ``declarations: true`` if that is not set. There is no line if no kind declares
+    options.
+    """
     kinds = [kind for kind, handler in handlers.items() if handler["declares"]]
     if not kinds:
         return []

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 
 _OBJECTS = 250_000
-"""More than the imports of any command create."""
+"""The raised threshold of the garbage collector. No command's imports create this many objects."""
 
 
 def postpone() -> None:

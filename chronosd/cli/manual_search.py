@@ -67,7 +67,7 @@ REFERENCES = frozenset(
         *("architecture", "contributing", "upgrading", "upgrading-older"),
     }
 )
-"""The pages that list exact cases, or that concern few readers."""
+"""The pages that rank lower in a search, because they are reference material or concern few readers."""
 
 FAQ_WEIGHT, GUIDE_WEIGHT, REFERENCE_WEIGHT = 1.4, 1.0, 0.7
 
@@ -79,13 +79,20 @@ _CREATE = """
     CREATE VIRTUAL TABLE manual USING fts5(page, heading, text, weight UNINDEXED, tokenize=porter);
     CREATE VIRTUAL TABLE synonyms USING fts5(word UNINDEXED, others, tokenize=porter);
 """
-"""The synonyms have a table too, so that the same stemmer finds "revoke" for "revoking"."""
+"""The SQL that creates the search index.
+
+The synonyms are indexed too, so that they are stemmed like the manual: "revoking" then matches "revoke".
+"""
 _INSERT = "INSERT INTO manual (rowid, page, heading, text, weight) VALUES (?, ?, ?, ?, ?)"
 _RANK = """
     SELECT rowid, snippet(manual, 2, '', '', '...', 40) FROM manual WHERE manual MATCH ?
     ORDER BY bm25(manual, 1, 8, 0.5) * weight LIMIT ?
 """
-"""BM25 is negative, and lower for a better match. Its arguments weight the page's name, heading and text."""
+"""The SQL that returns the best sections for a query, each with an excerpt.
+
+``bm25`` is negative, and lower for a better match. Its arguments weight the page's name, the heading and the
+text.
+"""
 
 
 class RankingUnavailable(Exception):

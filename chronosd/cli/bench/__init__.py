@@ -1,5 +1,12 @@
-"""``chronosd bench``: measures real daemons on a private server, and what that server could do at most.
+"""``chronosd bench``: measures real daemons, and the maximum throughput of their private Redis.
 
-``rates`` and ``latency`` measure, ``harness`` has the server, the daemons and the numbers of tasks,
-``handlers`` the functions that run, and ``report`` prints the results.
+Modules::
+
+    command     the command and its options
+    run         runs the selected groups of measurements
+    rates       measures tasks per second, and the *ceiling*, which is the server's maximum throughput
+    latency     measures waiting times, workflows and an idle daemon
+    harness     the private server, the daemons, and the number of tasks for each measurement
+    handlers    the handlers that the daemons run
+    report      collects and prints the results
 """

@@ -1,7 +1,8 @@
-"""The handlers of ``chronosd bench``, and the file in which they count, so that the queue is not involved.
+"""The handlers of ``chronosd bench``, and the shared file in which they count their starts.
 
-Every process maps the file. For each task it has one byte for the number of starts, and eight for the time of
-the last one (monotonic nanoseconds). No two tasks share a byte, so no lock is needed.
+Counting in a file puts no load on Redis. Every process maps the file into memory. Each task has one byte for
+its number of starts, and eight bytes for the time of its last start (monotonic nanoseconds). No two tasks
+share a byte, so no lock is needed.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Any
 from chronosd.task import Task
 
 VARIABLE = "CHRONOSD_BENCH_TALLY"
-"""The environment variable that tells workers the path of the file."""
+"""The environment variable that holds the path of the shared file in workers."""
 CAPACITY = 1_000_000
 """The number of tasks for which the file has room."""
 
@@ -31,7 +32,7 @@ SLOW_S = 1.0
 
 
 class Tally:
-    """The mapped file: handlers write single cells, the bench counts all."""
+    """The memory-mapped file in which handlers record their starts, and which the benchmark reads."""
 
     def __init__(self, path: Path) -> None:
         with path.open("r+b") as file:
@@ -41,13 +42,13 @@ class Tally:
 
     @classmethod
     def create(cls, path: Path) -> Tally:
-        """Creates an empty file."""
+        """Creates the file with all counters at zero, and maps it."""
         with path.open("wb") as file:
             file.truncate(CAPACITY * 9)
         return cls(path)
 
     def clear(self, count: int) -> None:
-        """Resets the first ``count`` tasks."""
+        """Resets the counters and start times of the first ``count`` tasks."""
         self.starts[:count] = bytes(count)
         self.instants[:count] = memoryview(bytes(count * 8)).cast("q")
 
@@ -69,25 +70,25 @@ _tally = Tally(Path(os.environ[VARIABLE])) if VARIABLE in os.environ else None
 
 
 async def noop(task: Task[Any]) -> None:
-    """Counts its start."""
+    """Counts the task's start, and does nothing else."""
     assert _tally is not None
     _tally.starts[task.args["i"]] += 1
 
 
 def noop_sync(task: Task[Any]) -> None:
-    """Counts its start, in a thread."""
+    """Counts the task's start. This is the sync variant of ``noop``."""
     assert _tally is not None
     _tally.starts[task.args["i"]] += 1
 
 
 async def stamp(task: Task[Any]) -> None:
-    """Counts its start and records the time."""
+    """Counts the task's start and records its time."""
     assert _tally is not None
     _tally.instants[task.args["i"]] = time.monotonic_ns()
     _tally.starts[task.args["i"]] += 1
 
 
 async def slow(task: Task[Any]) -> None:
-    """Takes a second."""
+    """Records the task's start, and then sleeps for one second."""
     await stamp(task)
     await asyncio.sleep(SLOW_S)

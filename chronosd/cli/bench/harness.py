@@ -32,7 +32,7 @@ LIMIT_S = 60.0
 
 
 def payload(i: int) -> dict[str, Any]:
-    """The arguments of task ``i``, of a typical length."""
+    """Returns the arguments of task number ``i``, padded to a typical size."""
     return {"i": i, "pad": PAD}
 
 
@@ -68,10 +68,11 @@ class Harness:
         return self.server.url.removeprefix("unix://")
 
     def clear(self, count: int) -> None:
-        """Replaces the server by a new one and resets the tally. No daemon may be running.
+        """Replaces the server with an empty one, and resets the counters of the first ``count`` tasks.
 
-        A FLUSHALL would leave a fragmented heap, with which the same tasks take 40 % more time.
+        No daemon may be running.
         """
+        # FLUSHALL would leave the server's heap fragmented, and the same tasks would then take 40 % longer.
         self._stop()
         shutil.rmtree(self.server.state_dir)
         self._start()
@@ -98,7 +99,7 @@ class Harness:
     def daemon(
         self, *, workers: int, concurrency: int, queues: Mapping[str, int] | None = None, **keys: Any
     ) -> Iterator[subprocess.Popen[bytes]]:
-        """Runs a daemon for the time of the block. ``keys`` are further ones of chronos.yaml."""
+        """Runs a daemon during the ``with`` block. ``keys`` are additional settings for its chronos.yaml."""
         config = {
             "namespace": NAMESPACE,
             "redis": self.server.url,
@@ -132,7 +133,10 @@ class Harness:
             time.sleep(poll_s)
 
     def wait_empty(self, daemon: subprocess.Popen[bytes]) -> None:
-        """Waits until every task of the queue is acknowledged. Raises ChronosError as ``wait_done`` does."""
+        """Waits until every task of the queue is acknowledged.
+
+        Raises ChronosError if the daemon exits, or after one minute.
+        """
         until = time.monotonic() + LIMIT_S
         while self.runner.run(redis_command("XLEN", self.queue.stream)):
             if time.monotonic() >= until or daemon.poll() is not None:
@@ -144,7 +148,7 @@ class Harness:
 
 
 def worker_pids(daemon: int) -> list[int]:
-    """The workers among the daemon's child processes."""
+    """Returns the pids of the workers of the daemon whose pid is ``daemon``."""
     found = []
     for child in psutil.Process(daemon).children():
         try:
@@ -156,10 +160,8 @@ def worker_pids(daemon: int) -> list[int]:
 
 
 def cpu_s(pids: list[int]) -> float:
-    """The CPU seconds that processes have used, to the nanosecond.
-
-    The counters in ``/proc`` have a resolution of 10 ms, more than an idle process uses in a second.
-    """
+    """Returns the total CPU time of the processes in seconds, with nanosecond resolution."""
+    # The counters in /proc have a resolution of 10 ms, which is more than an idle process uses in a second.
     # the clock id of another process: see clock_getcpuclockid(3) and MAKE_PROCESS_CPUCLOCK in the kernel
     return sum(time.clock_gettime((~pid << 3) | 2) for pid in pids)
 
@@ -173,23 +175,24 @@ class Load:
     many: int
     run: int
     run_slow: int
-    """Instead of ``run`` where concurrency is 1 or handlers are sync, which is slower."""
+    """The number of tasks for the slower throughput cases: sync handlers, or a concurrency of 1."""
     ceiling: int
-    """When only the ceiling is measured."""
+    """The number of tasks for measuring the ceiling without the ``throughput`` group."""
     latency: int
-    """Per queue."""
+    """The number of tasks per queue for measuring latency."""
     delayed: int
     mixed: int
-    """Repetitions, not tasks."""
+    """How often the ``mixed`` measurement is repeated."""
     workflows: int
-    """Chains, and as many groups."""
+    """The number of chains to measure, which is also the number of groups."""
     idle_s: float
     combinations: tuple[tuple[str, int, int], ...]
-    """(``async`` or ``sync``, concurrency, workers)."""
+    """The throughput cases, each as (``async`` or ``sync``, concurrency, number of workers)."""
 
     @property
     def throughput_figures(self) -> int:
-        """The ceiling, a rate for each combination, and two costs for each with one worker."""
+        """The number of figures that the ``throughput`` group reports."""
+        # the ceiling, a rate for each combination, and two costs for each combination with one worker
         return 1 + len(self.combinations) + 2 * sum(1 for _, _, workers in self.combinations if workers == 1)
 
 

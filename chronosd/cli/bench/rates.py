@@ -1,12 +1,13 @@
-"""Measures tasks per second: enqueued, run, and the ceiling.
+"""Measures how many tasks per second are enqueued and processed, and the ceiling.
 
-The ceiling is what the server could hand out and take back if workers took no time. It runs the same scripts
-as a worker: one EVALSHA completes the tasks of the previous cycle, one fetches the next. But they are encoded
-before the clock starts and sent over a raw socket, and replies are not parsed.
+The *ceiling* is the rate at which the server could deliver and complete tasks if workers took no time. Its
+measurement runs the same scripts as a worker: one EVALSHA completes the tasks of the previous cycle, and
+another fetches the next tasks. But the commands are encoded in advance and sent over a raw socket, and the
+replies are not parsed.
 
-The speed of a virtual processor can halve from one second to the next. Each backlog is therefore compared
-with one measurement of the ceiling that directly follows it and has as many tasks. The best of several
-measurements would compare the worker's average second with the machine's fastest.
+The speed of a virtual processor can halve from one second to the next. Each throughput measurement is
+therefore directly followed by one measurement of the ceiling, with the same number of tasks. Taking the best
+of several ceilings would compare the worker's average speed with the machine's peak speed.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _POLL_S = 0.002
 
 
 def enqueue(harness: Harness, load: Load) -> Iterator[Figure]:
-    """Enqueues one by one, by concurrent callers that share round trips, and many in one call."""
+    """Measures the enqueueing rate of one caller, of concurrent async callers, and of ``enqueue_many``."""
     harness.clear(0)
     began = perf_counter()
     for i in range(load.singles):
@@ -64,7 +65,7 @@ async def _shared(harness: Harness, count: int) -> float:
 
 
 def throughput(harness: Harness, load: Load) -> Iterator[Figure]:
-    """Runs tasks that do nothing, enqueued before the daemon starts; its start is not measured."""
+    """Measures how fast daemons process a backlog of no-op tasks, excluding their startup time."""
     ceilings = []
     for handler_type, concurrency, workers in load.combinations:
         count = load.run_slow if handler_type == "sync" or concurrency == 1 else load.run
@@ -83,14 +84,17 @@ class Run:
     """The speed and cost of running a backlog."""
 
     rate: float
-    """Tasks a second."""
+    """Tasks per second."""
     worker_us: float
     """CPU time of all workers per task."""
     server_us: float
 
 
 def run_backlog(harness: Harness, count: int, kind: str, concurrency: int, workers: int) -> Run:
-    """Enqueues ``count`` tasks, starts a daemon, and measures from the first tenth of them to the last."""
+    """Enqueues ``count`` tasks, starts a daemon, and measures how fast it runs them.
+
+    The measurement begins once a tenth of the tasks have started.
+    """
     harness.clear(count)
     harness.fill(count, kind)
     assert harness.server.pid is not None
@@ -114,9 +118,9 @@ def only_ceiling(harness: Harness, load: Load) -> Iterator[Figure]:
 
 
 DEPTH = 4
-"""Cycles under way at once: enough that the server never waits."""
+"""The number of pipelined cycles, which is high enough that the server never waits for a request."""
 CYCLE = 64
-"""Tasks per cycle: the most that a worker runs by default."""
+"""The number of tasks per cycle, which is the most tasks that a worker runs at once by default."""
 
 _MARK = b"~end-of-a-cycle~"
 _CONSUMER = "ceiling"
@@ -124,7 +128,7 @@ _READ = 1 << 18
 
 
 def ceiling(harness: Harness, count: int) -> float:
-    """Tasks per second, measured with ``count`` tasks."""
+    """Measures the server's maximum throughput with ``count`` tasks, and returns it in tasks per second."""
     harness.clear(0)
     harness.make_group()
     harness.fill(count, "bench:async")
@@ -145,7 +149,7 @@ def ceiling(harness: Harness, count: int) -> float:
 
 
 def _entries(harness: Harness) -> list[tuple[bytes, str]]:
-    """(entry, task id) of all pending tasks, in the order in which they will be fetched."""
+    """Returns (entry id, task id) for each pending task, in the order in which they will be fetched."""
     found: list[tuple[bytes, str]] = []
     after = b"-"
     while True:
@@ -159,7 +163,11 @@ def _entries(harness: Harness) -> list[tuple[bytes, str]]:
 
 
 def encode(harness: Harness, entries: Sequence[tuple[bytes, str]]) -> Iterator[bytes]:
-    """The bytes of each cycle: completions of the previous one, a fetch, and a mark that ends the replies."""
+    """Yields the encoded Redis commands of each cycle.
+
+    A cycle completes the tasks of the previous cycle, fetches the next tasks, and echoes a marker. The marker
+    shows where the cycle's replies end.
+    """
     before: Sequence[tuple[bytes, str]] = ()
     for start in range(0, len(entries) + CYCLE, CYCLE):
         commands: list[Command[Any]] = []

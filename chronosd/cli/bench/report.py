@@ -1,4 +1,4 @@
-"""The results of a bench: figures, their medians and shares of the ceiling, printed as a table."""
+"""Collects and prints the benchmark's results: figures, their medians and their ratios to the ceiling."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Figure:
     unit: str
     value: float
     ceiling: float | None = None
-    """The ceiling measured right after it, if the two can be compared."""
+    """The ceiling that was measured directly after this figure, or None if the two are not comparable."""
 
 
 @dataclass(slots=True)
@@ -46,7 +46,10 @@ class FigureValues:
 
     @property
     def ratio(self) -> float | None:
-        """The median share of the ceiling. Each value has its own ceiling, as the machine's speed varies."""
+        """The median ratio of the values to the ceiling, or None if the figure has no ceiling.
+
+        Each value is compared with its own ceiling, because the machine's speed varies.
+        """
         return statistics.median(self.ratios) if self.ratios else None
 
 
@@ -69,7 +72,7 @@ class Report:
         return list(self._rows.values())
 
     def as_dict(self) -> dict[str, dict[str, Any]]:
-        """For ``--json``: by name, the unit, the median, all values, and the share of the ceiling or None."""
+        """Returns the results for ``--json``, keyed by the figure's name."""
         return {
             row.name: {
                 "unit": row.unit,
@@ -88,7 +91,7 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 
 def spread_of(name: str, values_ms: Sequence[float]) -> list[Figure]:
-    """The median, 99th percentile and maximum of some durations."""
+    """Returns figures for the median, the 99th percentile and the maximum of some durations."""
     return [
         Figure(f"{name}/p50", "ms", percentile(values_ms, 0.5)),
         Figure(f"{name}/p99", "ms", percentile(values_ms, 0.99)),
@@ -97,7 +100,7 @@ def spread_of(name: str, values_ms: Sequence[float]) -> list[Figure]:
 
 
 def _rounded(value: float) -> float:
-    """Rounds to four significant digits; more would be noise."""
+    """Rounds to four significant digits, or to one decimal place from 1,000 upwards."""
     return round(value, 1) if abs(value) >= 1000 else float(f"{value:.4g}")
 
 
@@ -114,7 +117,7 @@ def progress(total: int) -> Iterator[Callable[..., None]]:
 
 
 def show(rows: Sequence[FigureValues], title: str, repeat: int) -> None:
-    """Prints the table."""
+    """Prints the results as a table."""
     click.echo(f"{title}\n")
     spread = ["range"] if repeat > 1 else []
     cells = [
@@ -133,7 +136,7 @@ def show(rows: Sequence[FigureValues], title: str, repeat: int) -> None:
 
 
 def number(value: float) -> str:
-    """A number with two or three significant digits."""
+    """Formats a figure with two decimal places, with one from 10 upwards, and with none from 100 upwards."""
     if abs(value) >= 100:
         return f"{value:,.0f}"
     return f"{value:.1f}" if abs(value) >= 10 else f"{value:.2f}"

@@ -30,7 +30,7 @@ class Suite:
 
     measure: Callable[[Harness, Load], Iterator[Figure]]
     figures: Callable[[Load], int]
-    """The number of figures, for the progress bar."""
+    """Returns the number of figures that the group reports, for the progress bar."""
 
 
 GROUPS = {
@@ -45,8 +45,11 @@ GROUPS = {
 
 
 def run(*, repeat: int, quick: bool, only: Collection[str], as_json: bool) -> int:
-    """Measures and prints; returns 0. The arguments are the options of the command. Raises ChronosError."""
-    find_binary()  # raises if there is none, before anything is started
+    """Runs the benchmark with the command's options, prints the results, and returns the exit code 0.
+
+    Raises ChronosError if a measurement fails, or if no Redis server is installed.
+    """
+    find_binary()  # raises before anything starts if no Redis server is installed
     load = QUICK if quick else FULL
     chosen = select(only)
     report = Report()
@@ -93,7 +96,7 @@ def facts(server: dict[str, str]) -> dict[str, Any]:
 
 
 def headline(about: dict[str, Any]) -> str:
-    """The same in one line."""
+    """Formats the run's versions, settings and duration as the title of the table."""
     return (
         f"chronosd {about['chronosd']}, Python {about['python']}, {about['server']} ({about['persistence']}),"
         f" {about['cpus']} CPUs, {span(about['seconds'])}"

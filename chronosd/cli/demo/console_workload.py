@@ -1,7 +1,8 @@
-"""The work that ``demo --console`` keeps going, so that the console's pages have something to show.
+"""The tasks that ``demo --console`` keeps running, so that the console's pages have something to show.
 
-It may run for any length of time. Each schedule is unique, so its tasks do not pile up in a paused queue. The
-janitor limits the finished tasks, and `wait` limits the files.
+The demo may run indefinitely, so nothing may grow without limit. Each schedule has ``unique``, so its tasks
+do not pile up in a paused queue. The janitor limits the number of finished tasks, and ``wait`` limits the
+size of the log files.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ The daemon keeps running, with these tasks:
 On the console's page Kinds, you can enqueue report:build and video:publish.
 A dead letter of report:build has a wrong month: open it, and press "Enqueue a copy"."""
 REVIEW = '{"approved": true, "editor": "ada"}'
-"""A value for that signal."""
+"""A sample value for the signal "review", for which ``video:publish`` waits."""
 
 MAX_FILE_BYTES = 10_000_000
 _CHECK_S = 10.0
@@ -64,7 +65,7 @@ def start(client: Client) -> str:
 
 
 def wait(daemon: subprocess.Popen[bytes], files: Sequence[Path]) -> None:
-    """Waits until the daemon exits. Meanwhile, empties each of the files whenever it exceeds the limit."""
+    """Waits until the daemon exits. Meanwhile, empties any of ``files`` that exceeds ``MAX_FILE_BYTES``."""
     while daemon.poll() is None:
         for file in files:
             with suppress(FileNotFoundError):

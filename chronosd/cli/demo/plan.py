@@ -19,7 +19,7 @@ HANDLERS = {
 }
 
 CENTS = 100
-"""What each payment of the demo charges."""
+"""The amount of each payment in the demo."""
 
 
 @dataclass(slots=True)
@@ -29,7 +29,7 @@ class Batch:
     title: str
     kind: str
     share: float
-    """The share of all tasks."""
+    """The batch's fraction of all tasks of the demo."""
     expected: Literal["succeeded", "archived", "discarded"]
     args: Callable[[int], Any]
     options: Callable[[int], dict[str, Any]] = lambda _: {}
@@ -43,7 +43,10 @@ class Batch:
 
 
 def plan(tasks: int, folder: Path) -> list[Batch]:
-    """The batches, ``tasks`` tasks in all. Slow ones are first, to be running when a worker is killed."""
+    """Divides the demo's ``tasks`` tasks into batches, and returns the batches.
+
+    The slow tasks come first, so that they are still running when a worker is killed.
+    """
     picture = str(folder / "picture.ppm")
     now = time.time()
     batches = [
@@ -124,7 +127,7 @@ class KilledWorker:
 
     pid: int
     at_ns: int
-    """When it had exited, by time.monotonic_ns."""
+    """The time by which the worker had exited, from ``time.monotonic_ns``."""
     running: tuple[str, ...]
     """The ids of the tasks that it was running."""
 
@@ -139,7 +142,7 @@ class Ledger:
         self._path = path
         self._offset = 0
         self.starts: dict[str, list[tuple[int, int]]] = defaultdict(list)
-        """By task id, the process and time of each start."""
+        """The (pid, monotonic nanoseconds) of each start of a task, keyed by task id."""
         self.ended: Counter[str] = Counter()
         self.failures: Counter[str] = Counter()
         self._open: dict[int, dict[str, None]] = defaultdict(dict)
@@ -168,7 +171,7 @@ class Ledger:
         return list(self._open[pid])
 
     def busiest(self) -> list[tuple[int, list[str]]]:
-        """Processes and their running tasks, sorted by the number of tasks."""
+        """Returns (pid, ids of its running tasks) for each worker, the busiest first."""
         pids = sorted(self._open, key=lambda pid: -len(self._open[pid]))
         return [(pid, self.running(pid)) for pid in pids]
 
@@ -178,7 +181,7 @@ class Ledger:
         return sum(1 for count in self.ended.values() if count > 1)
 
     def recovery_ms(self, killed: KilledWorker) -> list[float]:
-        """Milliseconds from the kill until each of its tasks ran on another worker, in ascending order."""
+        """Returns the milliseconds from the kill to the restart of each interrupted task, sorted."""
         waits = []
         for task_id in killed.running:
             later = [at for pid, at in self.starts[task_id] if pid != killed.pid]
@@ -187,5 +190,5 @@ class Ledger:
         return sorted(waits)
 
     def is_recovered(self, killed: KilledWorker) -> bool:
-        """Whether all of its tasks have started on other workers."""
+        """Whether all tasks of the killed worker have restarted on other workers."""
         return len(self.recovery_ms(killed)) == len(killed.running)

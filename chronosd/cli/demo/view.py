@@ -74,7 +74,7 @@ class Screen:
 
 @contextmanager
 def screen(total: int) -> Iterator[Screen]:
-    """The screen for ``total`` tasks; with a live table if stdout is a terminal."""
+    """Yields a ``Screen`` for ``total`` tasks, which has a live table if stdout is a terminal."""
     console = Console()
     if not console.is_terminal:
         yield Screen(total, None)

@@ -1,8 +1,8 @@
 """``chronosd run --reload``: runs the daemon as a child, and sends it SIGHUP after each edit.
 
-The watcher is a process of its own because it needs a thread, which the forking supervisor must not have, and
-because it has to outlive a daemon that cannot start. A child that runs in process cannot reload, so it is
-drained and started again.
+The watcher is a separate process for two reasons. It needs a thread, which the forking supervisor must not
+have. And it must outlive a daemon that fails to start. A child with ``--in-process`` cannot reload, so the
+watcher drains and restarts it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from chronosd.log import terminal
 from chronosd.supervisor import signals
 
 _HANGUP_S = 2.0
-"""How soon after the loss of the terminal a SIGHUP means that it was closed. A later one reloads."""
+"""For this long after the terminal was closed, SIGHUP stops the daemon instead of reloading it."""
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT)
 
 
@@ -60,11 +60,15 @@ def run(config_file: Path, words: Sequence[str], folders: Sequence[Path], *, in_
 
 
 class _Report:
-    """The watcher's own lines. They match a brief log, in which the daemon names the edited file."""
+    """Prints the watcher's messages, in the style of the daemon's log.
+
+    If the log has the brief terminal format, the name of an edited file is passed to the daemon, which prints
+    it.
+    """
 
     def __init__(self, config_file: Path, cleanup: contextlib.ExitStack) -> None:
         settings = LogConfig()
-        with contextlib.suppress(ConfigError):  # the child reports it
+        with contextlib.suppress(ConfigError):  # the child will report the error
             settings = load(config_file).log
         self.is_brief = log.is_brief(settings.level, settings.format) and settings.level == "info"
         self._is_terminal = os.isatty(2)
@@ -74,7 +78,10 @@ class _Report:
             os.environ[terminal.EDIT_VARIABLE] = cleanup.enter_context(record).name
 
     def has_just_lost_terminal(self) -> bool:
-        """Called at every tick, so that it knows when the terminal was lost."""
+        """Whether the terminal was closed within the last ``_HANGUP_S`` seconds.
+
+        Must be called at every tick, because it also detects the closing and records its time.
+        """
         if self._is_terminal and not os.isatty(2):
             self._is_terminal, self._lost_at = False, time.monotonic()
         return self._lost_at is not None and time.monotonic() < self._lost_at + _HANGUP_S
@@ -98,7 +105,7 @@ class _Report:
 
 
 class _Daemon:
-    """The daemon's process. One that has failed is started again after an edit."""
+    """The daemon's child process. If the daemon fails, it is started again after the next edit."""
 
     def __init__(self, config_file: Path, words: Sequence[str], in_process: bool, report: _Report) -> None:
         self._report = report
@@ -123,7 +130,7 @@ class _Daemon:
         return (code == 0 and not self._is_restarting) or (code is not None and self._is_stopping)
 
     def reload(self) -> None:
-        self._is_edited = True  # also if it still runs: it may be about to fail with the earlier code
+        self._is_edited = True  # even if the daemon still runs: it may be about to fail with the old code
         if not self._in_process:
             self._process.send_signal(signal.SIGHUP)
         elif self._process.poll() is None:
@@ -157,7 +164,7 @@ class _Daemon:
 
 
 def _load_problems(config_file: Path) -> Sequence[str]:
-    """What would keep a new child from starting, as far as ``chronosd check`` can tell."""
+    """Returns the configuration and import errors that would keep a new child from starting."""
     try:
         config = load(config_file)
     except ConfigError as error:

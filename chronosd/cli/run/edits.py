@@ -1,8 +1,8 @@
-"""Finds the edits for ``chronosd run --reload``: by the system's notifications, or else by polling.
+"""Detects edited files for ``chronosd run --reload``, through file system notifications or by polling.
 
-watchfiles stops its setup at the first folder that it cannot watch, so the folders after it would go
-unwatched; its ``ignore_permission_denied`` hides that and every other error. Polling therefore takes over
-after any error.
+Polling takes over after any error from watchfiles. That library stops its setup at the first folder that it
+cannot watch, which leaves the later folders unwatched. Its option ``ignore_permission_denied`` would only
+hide this error, and every other error too.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from chronosd.config.load import load_code
 _TICK_MS = 100
 _POLL_S = 0.3
 _IDLE_PER_SCAN = 10
-"""In a large project, the pause after a scan is so many times the CPU time of the scan."""
+"""The pause between two polls, as a multiple of a scan's CPU time. It matters only in large projects."""
 
 _is_module = watchfiles.PythonFilter()
 _is_kept = watchfiles.DefaultFilter()
@@ -37,12 +37,17 @@ class _Version(NamedTuple):
 
 
 def edits(config_file: Path, folders: Sequence[Path], warn: Warn) -> Iterator[set[str]]:
-    """Yields the files that have changed, or an empty set at each tick. Follows changes of ``pythonpath``."""
+    """Yields the set of edited files at each tick, which is empty if nothing has changed.
+
+    Watches the configuration file, and the modules in its ``pythonpath`` and in ``folders``. If the
+    configuration's ``pythonpath`` changes, the new directories are watched.
+    """
     text, edited = _read(config_file), set[str]()
     while True:
         for modules in _edited_modules([*_pythonpath(config_file), *folders], warn):
             for file in modules:
-                # Python keeps using the bytecode if a file keeps its size and the second of its last change
+                # Python would reuse the stale bytecode if an edit changes neither the file's size nor its
+                # modification time in whole seconds.
                 with contextlib.suppress(OSError):
                     os.unlink(cache_from_source(file))
             yield edited | modules
@@ -68,7 +73,8 @@ def _pythonpath(config_file: Path) -> list[Path]:
 def _edited_modules(folders: Sequence[Path], warn: Warn) -> Iterator[set[str]]:
     watch = watchfiles.watch(
         *folders,
-        # not PythonFilter: nothing is yielded while only filtered files change, such as a server's log
+        # With PythonFilter, the watch would yield nothing, not even ticks, while only other files change,
+        # such as a server's log.
         watch_filter=None,
         debounce=5 * _TICK_MS,
         rust_timeout=_TICK_MS,
@@ -79,7 +85,7 @@ def _edited_modules(folders: Sequence[Path], warn: Warn) -> Iterator[set[str]]:
     try:
         for changes in watch:
             _check_new_folders(changes)
-            known_at_ns = time.time_ns() - _TICK_MS * 1_000_000  # the clock of file times lags
+            known_at_ns = time.time_ns() - _TICK_MS * 1_000_000  # file timestamps lag behind this clock
             yield {file for change, file in changes if _is_module(change, file)}
     except (OSError, RuntimeError) as error:
         warn(f"polling for edits, because not every folder can be watched: {error}")
@@ -87,7 +93,8 @@ def _edited_modules(folders: Sequence[Path], warn: Warn) -> Iterator[set[str]]:
 
 
 def _check_new_folders(changes: set[tuple[watchfiles.Change, str]]) -> None:
-    """Raises if a new folder cannot be watched: a running watch does not report that, but a new one does."""
+    """Raises an error if a newly created folder cannot be watched."""
+    # a running watch does not report such a folder, but starting a new watch on it does
     added = (path for change, path in changes if change is watchfiles.Change.added and _is_kept(change, path))
     if new := [path for path in added if os.path.isdir(path)]:
         trial = watchfiles.watch(
@@ -99,12 +106,16 @@ def _check_new_folders(changes: set[tuple[watchfiles.Change, str]]) -> None:
             yield_on_timeout=True,
             ignore_permission_denied=False,
         )
-        with contextlib.closing(trial), contextlib.suppress(FileNotFoundError):  # deleted again
+        with contextlib.closing(trial), contextlib.suppress(FileNotFoundError):  # already deleted
             next(trial, None)
 
 
 def _polled(folders: Sequence[Path], known_at_ns: int) -> Iterator[set[str]]:
-    """Begins with the files that have changed since ``known_at_ns``: their notifications may be lost."""
+    """Scans the folders repeatedly, and yields the set of edited modules at each tick.
+
+    The first set has the modules that have changed since ``known_at_ns``, because their notifications may
+    have been lost.
+    """
     before = _versions(folders)
     yield {file for file, version in before.items() if version.changed_at_ns >= known_at_ns}
     while True:
@@ -119,7 +130,10 @@ def _polled(folders: Sequence[Path], known_at_ns: int) -> Iterator[set[str]]:
 
 
 def _versions(folders: Sequence[Path]) -> dict[str, _Version]:
-    """The modules in all readable folders. Follows links, as the notifications do."""
+    """Returns the version of each module in the readable folders, keyed by path.
+
+    Follows symlinks, as the notifications do.
+    """
     found: dict[str, _Version] = {}
     visited: set[str] = set()
     for top in folders:

@@ -1,8 +1,8 @@
 """``chronosd run --in-process``, which is also what ``run`` does outside Linux.
 
-It runs the engine of `chronosd.Worker`. This process belongs to chronosd, so it also has the daemon's log,
-stop signals and exit codes, and notifies systemd. It keeps the boards in files, from which the next start
-settles a crash.
+It runs the engine of `chronosd.Worker`. Since chronosd owns this process, the command adds the daemon's log,
+stop signals and exit codes, and notifies systemd. The boards are kept in files, so that the next start can
+settle the tasks of a crash.
 """
 
 from __future__ import annotations
@@ -62,11 +62,14 @@ def run(config: Config, *, burst: bool) -> int:
 
 
 def _install_stop_handlers(engine: Engine) -> None:
-    """They act at once, so that they also end an import that hangs."""
+    """Installs the handlers of SIGINT, SIGTERM and SIGQUIT, which stop the engine or exit at once.
+
+    They act directly instead of through the main loop, so that they also work while an import hangs.
+    """
     pid = os.getpid()
 
     def stop(signum: int, _frame: object) -> None:
-        if os.getpid() != pid:  # a handler's fork, which Pool.terminate must be able to end
+        if os.getpid() != pid:  # forked by a task handler; Pool.terminate must be able to end it
             os._exit(128 + signum)
         if signum != signal.SIGTERM and (signum != signal.SIGINT or engine.is_stopping):
             _exit_now(RUNTIME)
@@ -76,11 +79,15 @@ def _install_stop_handlers(engine: Engine) -> None:
     for signum in _STOP_SIGNALS:
         signal.signal(signum, stop)
     if IS_UNIX:
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # a handler would interrupt system calls of tasks
+        # a signal handler would interrupt the system calls of tasks
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
 
 def _take_caught_signals(engine: Engine) -> None:
-    """Acts on the signals that ``main`` catches from its start on."""
+    """Handles the signals that the early handlers of ``cli.main`` have caught since the last call.
+
+    A stop signal stops the engine. Signals that only a daemon obeys are logged as ignored.
+    """
     if not IS_UNIX:
         return
     from chronosd.supervisor import signals
@@ -94,7 +101,10 @@ def _take_caught_signals(engine: Engine) -> None:
 
 @contextmanager
 def _marked(config: Config) -> Iterator[None]:
-    """Lets commands such as ``status`` explain why they find no control socket."""
+    """Holds a lock on a marker file during the ``with`` block, to show that an in-process worker runs.
+
+    Commands such as ``status`` use the marker to explain why they find no control socket.
+    """
     mark = paths.in_process_mark(paths.control_socket(config))
     with ExitStack() as cleanup:
         with suppress(ImportError, OSError):

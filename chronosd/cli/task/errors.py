@@ -57,7 +57,7 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
         else:
             check_queues(server, inspector, [queue])
             names = dict.fromkeys(levels_of(server.config, queue), queue)
-        # the levels of a queue are counted together, because the printed commands act on all of them
+        # a queue's priority levels are counted together, because the printed commands act on all of them
         joined = {name: Reasons(name) for name in names.values()}
         read = read_newest_dead_letters(
             inspector,
@@ -146,7 +146,7 @@ def _subject(cause: Cause) -> str:
 
 
 def _bulk(name: str, cause: Cause, **options: object) -> str:
-    """A command for all tasks of a cause."""
+    """Returns the command line that applies the command ``name`` to all tasks with this cause."""
     queues = {reason.queue for reason in cause.reasons}
     queue = queues if len(queues) == 1 else ()
     reason = cause.reasons[0].name if len(cause.reasons) == 1 else cause.name

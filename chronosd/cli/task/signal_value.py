@@ -1,10 +1,16 @@
-"""The value that ``task signal`` sends: its argument, what is piped to it, or true.
+"""Determines the value that ``task signal`` sends: its argument, the input piped to it, or ``true``.
 
-Without an argument, stdin may be meant for another reader, such as the loop around the command. Input is
-therefore consumed only if the parent process is known to have another stdin. Shared input stays unread: it
-gives ``true`` if it is a file that the calling script has begun to read, or looks like ids, such as
-``job-1``, and otherwise makes the command fail. A terminal, or no input within 2 s, also gives ``true``. A
-script should not depend on these rules, so an omitted value gets a note unless stdin is a terminal.
+If the argument is omitted, stdin may be meant for another reader, such as a shell loop around the command.
+These rules then apply:
+
+- If stdin is a terminal, or has no input within 2 s, the value is ``true``.
+- If the parent process is known to have a different stdin, the input is read as the value.
+- Otherwise the input may be shared, and stays unread. The value is ``true`` if the input is a file that the
+  calling script has begun to read, or looks like ids, such as ``job-1``. Any other input makes the command
+  fail.
+
+Scripts should not depend on these rules, so the command prints a note about the omitted value unless stdin is
+a terminal.
 """
 
 from __future__ import annotations
@@ -21,7 +27,7 @@ from chronosd.cli.toolkit.output import note
 from chronosd.errors import InvalidTask
 
 _IDLE_S: Final = 2
-"""How long a pipe may be silent. ssh and ``subprocess`` leave one open that nobody writes to."""
+"""How long to wait for input on a pipe. ssh and ``subprocess`` can leave a pipe open but unused."""
 
 _MAX_BYTES: Final = 1024 * 1024
 _PEEKED_BYTES: Final = 4096
@@ -32,11 +38,17 @@ _BOOLEANS: Final = {
     **dict.fromkeys(("false", "no", "n", "off", "none"), "false"),
 }
 _ID: Final = re.compile(rb"\s*(?=\w)(?=.*\d)(?![\d.]+\s*$)", re.MULTILINE)
-"""A line that has a digit, as ids do, and is neither JSON nor a word like "rejected"."""
+"""Matches a line that looks like a task id: it starts with a word and has a digit, but is no number.
+
+JSON objects, quoted strings and words such as "rejected" do not match.
+"""
 
 
 def signal_value(argument: str | None) -> Any:
-    """Raises InvalidTask if the value is not JSON, or if it is unclear whether stdin holds it."""
+    """Returns the decoded value for the command's JSON argument, which may be "-" for stdin, or None.
+
+    Raises InvalidTask if the value is not JSON, or if it is unclear whether stdin holds the value.
+    """
     if argument is None:
         return _omitted()
     if argument != "-":
@@ -69,7 +81,10 @@ def _decoded(given: str | bytes, what: str) -> Any:
 
 
 def _advice(text: str) -> str:
-    """Never suggests quoting "False" or "no": a handler would take that string for an approval."""
+    """Returns advice on how to write ``text`` as valid JSON.
+
+    It never suggests quoting "False" or "no", because a handler would treat that string as true.
+    """
     if boolean := _BOOLEANS.get(text.strip("'").lower()):
         return f"write {boolean}"
     if text.startswith(("{", "[")):
@@ -78,7 +93,10 @@ def _advice(text: str) -> str:
 
 
 def _piped() -> bytes:
-    """The input that is meant for this command; empty if there is none."""
+    """Reads stdin if its input is meant for this command, and otherwise returns empty bytes.
+
+    Raises InvalidTask if that is unclear.
+    """
     try:
         fd = sys.stdin.fileno()
         status = os.fstat(fd)
@@ -128,7 +146,7 @@ def _has_unread(fd: int, status: os.stat_result) -> bool:
 
 
 def _peek(fd: int, status: os.stat_result) -> bytes:
-    """The start of the unread input, which stays unread; empty if the system cannot do that."""
+    """Returns the start of the input without consuming it, or empty bytes if the system cannot do that."""
     import ctypes
 
     if stat.S_ISREG(status.st_mode):

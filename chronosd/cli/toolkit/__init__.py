@@ -1,4 +1,4 @@
-"""The tools for writing a command. None of them imports one.
+"""The tools for writing a command. None of these modules imports a command.
 
 ::
 

@@ -36,7 +36,10 @@ _YEAR, _MONTH, _DAY = r"20\d\d", "(0[1-9]|1[0-2])", r"(0[1-9]|[12]\d|3[01])"
 _DATE_DIGITS = re.compile(
     rf"({_YEAR}{_MONTH}{_DAY}|{_DAY}{_MONTH}{_YEAR}|{_MONTH}{_DAY}{_YEAR})(\d{{4}}|\d{{6}})?|0\d{{3,}}"
 )
-"""A date, with or without a time, or a time of day. None has the ten digits of today's unix times."""
+"""Matches a date or time of day that is written as bare digits, such as 20260301 or 0930.
+
+A current unix time does not match, because it has ten digits and no leading zero.
+"""
 _ZONE_AT_END = re.compile(r"(.*?\d)(?:\s+(?=[A-Za-z+-])|(?=(?i:utc|gmt|z$)))(.+)")
 _OFFSET = re.compile(r"(?:utc|gmt|z)?(?:([+-])([01]?\d)(?::?([0-5]\d))?)?", re.IGNORECASE)
 _FIRST_UNIX_S, _LAST_UNIX_S = 1e8, 253_402_300_799  # the years 1973 and 9999
@@ -48,7 +51,7 @@ yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmati
 
 
 def parse_at(text: str) -> datetime | float:
-    """The value of ``--at``: a time with its zone, or unix seconds. Raises InvalidTask."""
+    """Parses ``--at``, which is a time with a time zone or unix seconds. Raises InvalidTask."""
     try:
         return _instant(text.strip(), TIME_FORMATS)
     except ValueError as error:
@@ -59,7 +62,7 @@ def parse_at(text: str) -> datetime | float:
 
 
 def parse_expires(text: str) -> datetime | float:
-    """The value of ``--expires``: a duration in seconds, or a time. Raises InvalidTask."""
+    """Parses ``--expires`` into a duration in seconds, or a datetime. Raises InvalidTask."""
     seconds = _duration_s(text.strip().removeprefix("in "))
     if seconds is not None:
         return seconds
@@ -71,7 +74,7 @@ def parse_expires(text: str) -> datetime | float:
 
 
 def since_seconds(text: str, now: Callable[[], float], option: str = "--since") -> float:
-    """The value of ``--since``, a time or a duration before ``now``, in unix seconds. Raises InvalidTask."""
+    """Parses ``--since``, a time or a duration before ``now()``, into unix seconds. Raises InvalidTask."""
     seconds = _duration_s(text.strip().removesuffix(" ago"))
     if seconds is not None:
         return now() - abs(seconds)  # journalctl writes -1h
@@ -83,7 +86,10 @@ def since_seconds(text: str, now: Callable[[], float], option: str = "--since") 
 
 
 def _duration_s(text: str) -> float | None:
-    """None also for a number that looks like a date or a unix time."""
+    """Parses a duration into seconds.
+
+    Returns None if the text is not a duration, or is a bare number that looks like a date or a unix time.
+    """
     try:
         seconds = parse_duration(text)
     except ValueError:
@@ -110,7 +116,7 @@ def _instant(text: str, formats: str) -> datetime | float:
 
 
 def _calendar_time(text: str, formats: str) -> datetime:
-    text = re.sub(r"(?<=\d[ T])(?=\d:)", "0", " ".join(text.split()))  # 9:00
+    text = re.sub(r"(?<=\d[ T])(?=\d:)", "0", " ".join(text.split()))  # 9:00 becomes 09:00
     parts = _ZONE_AT_END.fullmatch(text)
     local, zone = parts.groups() if parts else (text, "")
     try:
@@ -136,7 +142,7 @@ def _zone(name: str) -> tzinfo:
         sign, hours, minutes = offset.groups("0")
         ahead = timedelta(hours=int(hours), minutes=int(minutes))
         return timezone(-ahead if sign == "-" else ahead) if ahead else UTC
-    if "/" not in name:  # people write EST and CET in summer too
+    if "/" not in name:  # abbreviations are unreliable: people write EST and CET in summer too
         raise ValueError(
             "must be a 24-hour time with UTC, an offset such as +01:00 or a zone such as Europe/Berlin"
         )
@@ -158,9 +164,10 @@ task_argument = click.argument("named", metavar="[QUEUE] ID", nargs=-1, required
 def check_queues(
     server: Server, inspector: Inspector, names: Sequence[str], *, changes: bool = False
 ) -> None:
-    """Refuses names of queues that do not exist: a mistyped one must not look like an empty queue.
+    """Raises ClickException if a named queue does not exist.
 
-    If the command ``changes`` queues, the error says that nothing was changed. Raises ClickException.
+    A mistyped name would otherwise look like an empty queue. With ``changes``, the error message adds that
+    nothing was changed.
     """
     from chronosd.inspector.operations import known_queues
 
@@ -198,7 +205,10 @@ since_option = click.option(
 
 
 def parse_since(inspector: Inspector, text: str | None, option: str = "--since") -> float | None:
-    """The value of ``--since`` in unix seconds by the server's clock. Raises InvalidTask."""
+    """Parses ``--since`` into unix seconds, counting a duration back from the Redis server's time.
+
+    Returns None if the option was not given. Raises InvalidTask.
+    """
     return None if text is None else since_seconds(text, inspector.server_time, option)
 
 
@@ -211,10 +221,10 @@ def duration(_ctx: click.Context, param: click.Parameter, text: str | None) -> f
 
 
 def confirmed(verb: str, what: str, yes: bool) -> bool:
-    """Whether to do it, such as ``delete`` ``3 tasks``.
+    """Asks the user a question such as "Delete 3 tasks?", unless ``yes`` is set. Returns whether to go on.
 
     Raises:
-        UsageError: there is no terminal to ask on.
+        UsageError: ``yes`` is not set, and stdin is not a terminal.
     """
     if yes:
         return True
@@ -224,5 +234,5 @@ def confirmed(verb: str, what: str, yes: bool) -> bool:
 
 
 def confirmed_on_terminal(verb: str, what: str, yes: bool) -> bool:
-    """As :func:`confirmed`, for an action that scripts may take without ``--yes``."""
+    """Like :func:`confirmed`, but returns True without a terminal, so that scripts need no ``--yes``."""
     return confirmed(verb, what, yes or not sys.stdin.isatty())

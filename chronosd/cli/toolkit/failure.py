@@ -43,7 +43,8 @@ _HINTS = {
 def guarded(command: Callable[[], int | None]) -> int:
     """Runs a command and returns its exit code; prints the error if it raises one."""
     if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")  # an ASCII terminal must not break off a list
+        # an ASCII terminal must not cause an encoding error
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
         code = command()
         sys.stdout.flush()  # a closed pipe must raise here, not when Python exits
@@ -94,7 +95,7 @@ def code_of(exc: ChronosError) -> int:
 
 
 def explain(exc: ChronosError) -> str:
-    """The error in one line, with a remedy for common refusals of Redis."""
+    """Returns an error's message as one line, and adds a remedy for common Redis errors such as OOM."""
     text = " ".join(str(exc).split()) or type(exc).__name__
     hint = _HINTS.get(text.partition(" ")[0])
     return f"{text.rstrip('.')}; {hint.format(doctor=command_line.command('doctor'))}" if hint else text

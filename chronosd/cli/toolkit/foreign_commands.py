@@ -1,4 +1,4 @@
-"""Answers the commands and states that users know from other task queues with their counterparts here."""
+"""Hints for users who type a command or state of another task queue, such as ``worker`` or ``failed``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from chronosd.config.command_line import command
 
 
 def command_hint(name: str) -> str:
-    """Continues the error for an unknown top-level command; empty if it has no counterpart."""
+    """Returns a hint to append to the error for an unknown top-level command, or "" if there is none."""
     match name:
         case "worker":
             return f"; `{command('run')}` starts the daemon and its workers"
@@ -24,14 +24,14 @@ def command_hint(name: str) -> str:
 
 
 def state_hint(name: str) -> str:
-    """Continues the error for a word that is no state; empty if it has no counterpart."""
+    """Returns a hint to append to the error for an unknown task state, or "" if there is none."""
     if name != "failed":
         return ""
     return "; a failed task is in the state 'archived', or 'retry' if it will run again"
 
 
 class StateChoice(click.Choice):  # type: ignore[type-arg]  # not generic before click 8.2
-    """A choice of task states whose error has the `state_hint`."""
+    """A ``click.Choice`` of task states that appends `state_hint` to its error message."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         try:
@@ -41,10 +41,11 @@ class StateChoice(click.Choice):  # type: ignore[type-arg]  # not generic before
 
 
 class TaskCommands(Group):
-    """The group ``task``, which names the counterparts of ``retry``."""
+    """The class of the group ``task``. It suggests ``run`` and ``run-all`` to a user who types ``retry``."""
 
     def describe_unknown(self, ctx: click.Context, name: str) -> str:
         if name == "retry":
-            # No command to paste: -c and --redis are not parsed yet, so it could address another server.
+            # Suggest no full command line: -c and --redis are not parsed yet, so it could address the wrong
+            # server.
             return "no such command 'retry'; use 'run' to run one task again, or 'run-all' for many"
         return super().describe_unknown(ctx, name)

@@ -8,7 +8,7 @@ from chronosd import framework
 
 
 def plug_in_django() -> None:
-    """Takes effect once this process, or one that it forks, has imported Django."""
+    """Registers the Django integration. It is active once this process, or a fork of it, imports Django."""
     framework.plug_in(_django)
 
 

@@ -12,7 +12,10 @@ class NoCommand(click.UsageError):
 
 
 class Group(click.Group):
-    """Rejects a missing command, as click does from 8.2 on, and suggests one for a typo, as from 8.4 on."""
+    """A ``click.Group`` that rejects a missing command, and suggests a command for a typo.
+
+    click itself does the former only from version 8.2, and the latter from 8.4.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not args and self.no_args_is_help and not ctx.resilient_parsing:

@@ -14,16 +14,16 @@ from rich.text import Text
 from rich.theme import Theme
 
 _THEME = Theme({"markdown.code": "cyan"})
-"""rich's default has a black background, which is ugly on a light terminal."""
+"""The style of inline code. rich's default has a black background, which looks bad on a light terminal."""
 
 _WIDEST = 100
-"""Longer lines are hard to read, however wide the terminal is."""
+"""The maximum width of a page, even on a wider terminal, because longer lines are hard to read."""
 
 _END = re.compile(r"(?: |\x1b\[[\d;]*m)+$")
-"""The spaces with which rich fills each line."""
+"""Matches the trailing spaces and colour codes with which rich pads each line."""
 
 _CODE = re.compile(r"^```.*?^```$|`([^`]+)`", re.DOTALL | re.MULTILINE)
-"""Code blocks, and code within a sentence; the latter keeps its backquotes where there are no colours."""
+"""Matches code blocks and inline code. Inline code keeps its backquotes in output without colours."""
 
 
 class _LeftHeading(Heading):
@@ -41,9 +41,10 @@ class _IndentedCode(CodeBlock):
 
 
 class _WholeTable(TableElement):
-    """Breaks lines between words, not within them.
+    """A Markdown table that breaks its cells' lines between words, not within them.
 
-    rich makes wide columns equally wide, and cuts off a longer word, such as a metric that is to be copied.
+    rich's own table gives wide columns the same width and cuts off longer words, such as a metric's name that
+    the user wants to copy.
     """
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 def _remember(_ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    """Records an option that names a server or daemon, for the commands that are printed."""
+    """Records an option that selects a server or daemon, so that suggested commands include it too."""
     if value:
         command_line.remember(**{str(param.name): value})
     return value
@@ -85,11 +85,11 @@ class Server:
     """The Redis server that a command's options name."""
 
     url: str = field(repr=False)
-    """``embedded://`` already resolved."""
+    """The server's URL. An ``embedded://`` URL is already resolved to the ``unix://`` URL of its socket."""
     password: Password = field(repr=False)
     namespace: str
     config: Config | None
-    """None if ``--redis`` is given without ``-c``."""
+    """The configuration, or None if ``--redis`` is given without ``-c``."""
 
     @contextmanager
     def client(self, declarations: bool | None = None) -> Iterator[Client]:
@@ -135,10 +135,13 @@ def server_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def find_server(config_file: str | None, redis_url: str | None, namespace: str | None) -> Server:
-    """The server that the options name; a file is read unless ``--redis`` is given without ``-c``.
+    """Returns the Redis server that the options select.
+
+    Reads the configuration file, unless ``--redis`` is given without ``-c``.
 
     Raises:
-        ConfigError: no file, a mistake in a key that commands use, or a URL of an unknown form.
+        ConfigError: the file is missing, or a setting that commands use is invalid.
+        ChronosError: an ``embedded://`` URL is malformed or cannot be used.
     """
     from chronosd.broker.embedded import url as embedded
 
@@ -159,7 +162,11 @@ def find_server(config_file: str | None, redis_url: str | None, namespace: str |
 
 
 def _service_password(config: Config) -> str | None:
-    """The credential that systemd passes to the daemon of this configuration, if this user can read it."""
+    """Returns the Redis password that systemd passes to the service as a credential.
+
+    Returns None if the configuration is not the service's, its URL needs no such password, or this user
+    cannot read the file.
+    """
     from chronosd.config.redis_url import has_password, read_password
 
     url = config.redis.url
@@ -169,9 +176,10 @@ def _service_password(config: Config) -> str | None:
 
 
 def read_config(config_file: str | None, *needs: str) -> Config:
-    """The configuration that ``-c`` names, or else the one at a default path.
+    """Loads the configuration that ``-c`` names, or else the configuration at a default path.
 
-    Raises ConfigError for a mistake in a key that clients use, or in one of *needs*; warns of other mistakes.
+    Raises ConfigError for a mistake in a setting that clients use, or in a setting listed in ``needs``.
+    Prints a warning for any other mistake.
     """
     from chronosd.config.load import load_for_client
 

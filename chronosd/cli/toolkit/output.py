@@ -1,6 +1,7 @@
 """Prints results (tables and fields that fit a terminal, plain columns on a pipe, or JSON) and progress.
 
-Control characters in texts from Redis are escaped: any producer can write them, and they move the cursor.
+Control characters in texts from Redis are escaped, because any producer could use them to control the
+terminal.
 """
 
 from __future__ import annotations
@@ -99,28 +100,31 @@ def shown(value: object) -> str:
 
 
 def pastable(task_id: str) -> str:
-    """An id as one word for a shell if stdout is a terminal: that of a cron task has spaces and stars."""
+    """Shell-quotes a task id if stdout is a terminal, so that the id can be pasted into a command.
+
+    The id of a cron task contains spaces and asterisks.
+    """
     return shell_line([task_id]) if task_id and sys.stdout.isatty() else task_id
 
 
 def shown_lines(text: str) -> str:
-    """`shown` for a text of several lines."""
+    """Escapes control characters as `shown` does, but keeps line breaks."""
     return "\n".join(map(shown, text.split("\n")))
 
 
 def instant(seconds: float | None) -> str | None:
-    """A unix time as ``2026-03-01T09:00:00Z``."""
+    """Formats a unix time as ``2026-03-01T09:00:00Z``. Returns None for None or 0."""
     if not seconds:
         return None
     try:
         return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%SZ}"
-    except (OverflowError, OSError, ValueError):  # any client can write a score
+    except (OverflowError, OSError, ValueError):  # another client may have stored any number as a time
         return f"{seconds:g}"
 
 
 def relative(at: float, now: float) -> str:
-    """``2m ago`` or ``in 2m``; both in unix seconds."""
-    if abs(at - now) > 1e9:  # not a time: any client can write a score
+    """Formats the unix time ``at`` relative to ``now``, such as ``2m ago`` or ``in 2m``."""
+    if abs(at - now) > 1e9:  # implausible; another client may have stored any number as a time
         return instant(at) or "-"
     return f"{span(round(now - at))} ago" if at <= now else f"in {span(round(at - now))}"
 
@@ -134,7 +138,10 @@ _REPORT_S = 5.0
 
 
 class Progress:
-    """Counts on stderr: in one line that is overwritten on a terminal, else in a line every five seconds."""
+    """Shows a running count on stderr, such as "500 deleted".
+
+    On a terminal it overwrites one line. Otherwise it prints a new line every five seconds.
+    """
 
     def __init__(self, verb: str, *, is_quiet: bool) -> None:
         self._verb = verb

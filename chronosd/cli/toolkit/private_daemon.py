@@ -42,16 +42,17 @@ def private_daemon(
     without: Collection[str] = (),
     in_process: bool = False,
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Runs ``chronosd run`` with a configuration; yields the process once it is ready.
+    """Runs ``chronosd run`` with ``config`` during the ``with`` block. Yields the process once it is ready.
 
     Args:
-        folder: gets ``chronos.yaml``, ``daemon.log`` and the runtime directory ``run``.
-        env: variables to add to the environment, of which the service manager's variables are removed.
-        without: other variables to remove.
-        in_process: runs it with ``--in-process``. Several of those can share a folder.
+        folder: the directory for ``chronos.yaml``, ``daemon.log`` and the runtime directory ``run``.
+        env: environment variables to add. The daemon inherits this process's variables, except those of
+            systemd and those that select a configuration or server.
+        without: further variables that the daemon must not inherit.
+        in_process: passes ``--in-process``. Several in-process workers can share a folder.
 
     Raises:
-        ChronosError: it exits or hangs before it is ready; the message has the last line of its log.
+        ChronosError: the daemon exits or hangs before it is ready. The message has its last log line.
     """
     file, log_file = folder / "chronos.yaml", folder / "daemon.log"
     file.write_text(yaml.safe_dump({**config, "log": {"format": "json"}}, sort_keys=False))
@@ -92,7 +93,8 @@ def home(package: str) -> str:
 
 
 def start_limit_s(config: Mapping[str, Any]) -> float:
-    """How long to wait for a start. A daemon gives up within twice its ``startup_timeout``, and stops."""
+    """Returns how many seconds to wait for a daemon with this configuration to become ready."""
+    # a daemon that cannot start gives up within twice its startup_timeout, and then needs time to stop
     timeout = config.get("startup_timeout", Config.model_fields["startup_timeout"].default)
     return 2 * parse_duration(timeout) + STOP_S
 

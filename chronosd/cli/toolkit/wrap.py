@@ -30,7 +30,7 @@ def wrapped(text: str, width: int, *, prefix: str, indent: str) -> list[str]:
 
 
 def _words(text: str) -> list[str]:
-    """A command counts as one word, together with any punctuation that touches it."""
+    """Splits a text into words. A shell command counts as one word, together with adjacent punctuation."""
     words = [""]
     for index, part in enumerate(parts_of(text)):
         is_command = index % 2 == 1

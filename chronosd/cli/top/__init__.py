@@ -1,2 +1,10 @@
-"""``chronosd top``: ``data`` takes samples, ``view`` turns them into tables, ``layout`` fits those on the
-screen, ``keyboard`` reads keys, and ``command`` repeats."""
+"""``chronosd top``: a live view of queues, workers, running tasks and schedules.
+
+Modules::
+
+    command    the command, and its loop of sampling and drawing
+    data       takes samples, and computes rates
+    view       turns a sample into a frame with a summary and tables
+    layout     fits the tables on the screen
+    keyboard   reads key presses
+"""

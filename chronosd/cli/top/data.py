@@ -29,7 +29,10 @@ _MAX_TASKS = 20
 _RETRIES_EVERY_S = 5.0
 _RETRIES_QUEUES = 5
 _RETRIES_READ = 500
-"""Failing retries are sampled at that interval, in so many queues and among so many tasks of each state."""
+"""The number of tasks per state that are read to find failing retries.
+
+This is done every ``_RETRIES_EVERY_S`` seconds, in at most ``_RETRIES_QUEUES`` queues.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,17 +40,17 @@ class Sample:
     """The state of the daemon and the queues at one moment."""
 
     at: float
-    """Monotonic."""
+    """When the sample was taken, by ``time.monotonic``."""
     daemon: DaemonStatus | None
-    """Its measures, or None, if ``no_daemon`` has the reason."""
+    """The daemon's status and counters. None if they are unavailable; ``no_daemon`` then has the reason."""
     no_daemon: str = ""
     queues: Sequence[QueueStats] = ()
     schedules: Sequence[ScheduleInfo] = ()
     redis_error: str = ""
     names: Mapping[Entry, tuple[str, str]] = field(default_factory=dict)
-    """Id and kind of the tasks that workers run, by stream entry, as far as known."""
+    """The (task id, kind) of running tasks, keyed by stream entry. Some tasks may be missing."""
     progress: Mapping[tuple[str, str], Progress] = field(default_factory=dict)
-    """What their handlers have reported, by queue and task id."""
+    """The progress that running tasks have reported, keyed by (queue, task id)."""
     retries: Sequence[FailingRetries] = ()
     """The errors of the tasks that are being retried, the most frequent first."""
 
@@ -57,16 +60,16 @@ class RunningTask:
     """A task that a worker runs."""
 
     worker: int
-    """Its index."""
+    """The index of the worker that runs the task."""
     entry: Entry
     seconds: float | None
-    """For how long; None if it is not known."""
+    """How long the task has been running, or None if that is unknown."""
     is_blocking: bool
     """Whether it blocks the event loop of its worker."""
 
 
 def running_tasks(daemon: DaemonStatus) -> list[RunningTask]:
-    """The tasks that block their worker, then those that have run longest."""
+    """Returns up to ``_MAX_TASKS`` running tasks: first those that block an event loop, then the oldest."""
     found: list[RunningTask] = []
     for worker in daemon.all_workers:
         seconds = {
@@ -91,7 +94,10 @@ class Rates:
     """By queue, the 50th and 99th percentile of the time from pending to started, in seconds."""
 
     def of(self, queue: str | None, *outcomes: str) -> float:
-        """Attempts per second of one queue, or of all, with any or one of the ``outcomes``."""
+        """Returns the attempts per second that ended with one of ``outcomes``, or with any if none is given.
+
+        If ``queue`` is None, all queues count.
+        """
         return sum(
             rate
             for (name, outcome), rate in self.ended.items()
@@ -132,7 +138,11 @@ class Collector:
         return Sample(time.monotonic(), daemon, why, queues, schedules, "", known, progress, self._retries)
 
     def _read_retries(self, queues: Sequence[QueueStats], daemon: DaemonStatus | None) -> None:
-        """Prefers the queues in which the daemon has counted failures: retries may also be waiting tasks."""
+        """Updates the errors of retrying tasks from a few queues, if that is due.
+
+        Prefers queues in which the daemon has counted failures, because the state ``retry`` also holds
+        waiting tasks.
+        """
         if time.monotonic() < self._retries_due_at:
             return
         failed: Counter[str] = Counter()
@@ -158,7 +168,7 @@ class Collector:
         return (DaemonStatus(answer), "") if answer.get("ok") else (None, str(answer.get("error")))
 
     def _look_up(self, daemon: DaemonStatus | None) -> Mapping[tuple[str, str], Progress]:
-        """Finds out which tasks run, and returns their progress."""
+        """Caches the ids and kinds of the daemon's running tasks, and returns the tasks' progress."""
         running = [] if daemon is None else running_tasks(daemon)
         missing = [task.entry for task in running if task.entry not in self._names]
         if missing:
@@ -218,7 +228,7 @@ def _ended(daemon: DaemonStatus) -> dict[tuple[str, str], int]:
 
 
 def total(daemon: DaemonStatus, counter: str) -> int:
-    """What a counter has counted since the daemon started, whatever its labels."""
+    """Returns the sum of a counter over all its labels, since the daemon started."""
     return sum(row[-1] for row in daemon["counters"] if row[0] == counter)
 
 

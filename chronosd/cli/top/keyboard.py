@@ -1,4 +1,4 @@
-"""Reads the keys of `top`, and puts off the signals that would leave the terminal in its mode."""
+"""Reads key presses for `top`, and defers fatal signals until the terminal's mode has been restored."""
 
 from __future__ import annotations
 
@@ -27,7 +27,10 @@ _SIGNALS = ("SIGTERM", "SIGHUP", "SIGQUIT", "SIGTSTP")
 
 @contextlib.contextmanager
 def postponed_signals() -> Iterator[list[int]]:
-    """Yields a list that collects signals that end or suspend a process. They take effect after the block."""
+    """Defers SIGTERM, SIGHUP, SIGQUIT and SIGTSTP until the end of the ``with`` block.
+
+    Yields the list to which the caught signals are appended.
+    """
     caught: list[int] = []
     known = [getattr(signal, name) for name in _SIGNALS if hasattr(signal, name)]
     before = {signum: signal.signal(signum, lambda signum, _: caught.append(signum)) for signum in known}
@@ -47,7 +50,7 @@ def _no_keys(seconds: float) -> list[str]:
 
 @contextlib.contextmanager
 def keys() -> Iterator[Callable[[float], list[str]]]:
-    """Yields a function that waits some seconds for keys, and returns their names."""
+    """Yields a function that waits up to the given seconds for key presses, and returns the keys' names."""
     if not sys.stdin.isatty() or sys.platform == "win32":
         yield _no_keys
         return
@@ -67,5 +70,5 @@ def keys() -> Iterator[Callable[[float], list[str]]]:
         tty.setcbreak(fd)
         yield read
     finally:
-        with contextlib.suppress(termios.error):  # it was closed
+        with contextlib.suppress(termios.error):  # the terminal was closed
             termios.tcsetattr(fd, termios.TCSADRAIN, before)

@@ -19,20 +19,23 @@ ORDERS = (
     "archived",
     "oldest",
 )
-"""How queues can be sorted."""
+"""The sort orders of the queue table."""
 
 _MIN_NAME = 16
 """A long name is cut to this width before columns on the right are left out."""
 _MIN_ROWS = 2
-"""Of a table that is not selected."""
+"""The number of rows that an unselected table gets, if they fit."""
 
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """All rows of a table.
+    """A table of `top` with all its rows, including the rows that do not fit on the screen.
 
-    Each column has a title and a width: the minimum of a number if negative, the maximum of a text per 80
-    columns if positive, and 0 for the one text that may take all remaining room.
+    Each column is a (title, width). The width also sets the column's type:
+
+    - Negative: a number, right-aligned and at least ``-width`` wide.
+    - Positive: a text, at most ``width`` wide for each 80 columns of the terminal.
+    - 0: a text that may take all remaining room. Each table has one such column.
     """
 
     name: str
@@ -42,14 +45,17 @@ class Table:
 
 @dataclass(slots=True)
 class Viewport:
-    """What the user has chosen with keys. `arrange` corrects the positions to what there is to show."""
+    """The sort order, selected table and scroll positions that the user has chosen.
+
+    `arrange` adjusts them to the current tables.
+    """
 
     order: str = ORDERS[0]
     is_reversed: bool = False
     selected: str = "queues"
     offsets: dict[str, int] = field(default_factory=dict)
     counts: dict[str, int] = field(default_factory=dict)
-    """The number of rows of each table that has any."""
+    """The number of rows of each non-empty table, keyed by the table's name."""
     page: int = 1
     """The number of visible rows in the selected table."""
 
@@ -62,7 +68,7 @@ class Viewport:
         )
 
     def press(self, key: str) -> bool:
-        """Obeys a key; False if it has no meaning here."""
+        """Handles a key press. Returns False if the key has no function here."""
         last = max(self.counts.get(self.selected, 0) - self.page, 0)
         steps = {
             "down": 1,
@@ -86,7 +92,7 @@ class Viewport:
         return True
 
     def help(self) -> Text:
-        """The last line, with the keys that matter most first."""
+        """Returns the footer line that explains the keys, with the most important keys first."""
         order = self.order + (", reversed" if self.is_reversed else "")
         keys = {
             "q": "quit",
@@ -101,7 +107,7 @@ class Viewport:
 
 
 def arrange(tables: Sequence[Table], viewport: Viewport, width: int, height: int) -> list[Text]:
-    """The lines of the tables. The selected one gets all rows that the others can spare."""
+    """Returns the screen lines of the tables. The selected table gets all rows that the others can spare."""
     present = {table.name: table for table in tables if table.rows}
     wanted = viewport.counts = {name: len(table.rows) for name, table in present.items()}
     names = list(present)
@@ -122,7 +128,10 @@ def arrange(tables: Sequence[Table], viewport: Viewport, width: int, height: int
 
 
 def _share(wanted: dict[str, int], selected: str, height: int) -> dict[str, int]:
-    """The number of rows for each table that fits; each also takes a line for its header."""
+    """Divides ``height`` lines among the tables, and returns the number of rows for each table that fits.
+
+    Each table also takes one line for its header.
+    """
     shares = {selected: min(wanted[selected], max(height // 2, 1))}
     left = height - 1 - shares[selected]
     for name, count in wanted.items():
