@@ -1,4 +1,4 @@
-"""The templates of all pages, and the filters with which they show numbers, times and texts.
+"""The Jinja environment of all pages, and its filters that format numbers, times and texts.
 
 Jinja escapes every value.
 """
@@ -18,24 +18,24 @@ from chronosd.web import TEMPLATES
 from chronosd.wording import counted, shortened, worker_range
 
 _MAX_NAME = 200
-"""Characters of a name or an error in a list."""
+"""The default number of characters to which ``cut`` shortens a name or an error."""
 _MAX_MESSAGE = 10_000
-"""Generous, because a shortened command would lose its -c."""
+"""The maximum length of a message. It is generous, because a shortened command would lose its ``-c``."""
 _INVISIBLE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u200b-\u200f\u202a-\u202e\u2066-\u2069]")
-"""Characters that change how others are shown: a text could look like another one."""
+"""Matches control, zero-width and bidirectional characters, with which one text could imitate another."""
 _DAY_S = 86_400
 _LATEST = 1e11
 _EARLIEST = -6e10
-"""Python's calendar begins with the year 1."""
+"""The earliest unix time that is formatted as a date. Python's calendar begins with the year 1."""
 
 
 def _is_time(at: float | None) -> TypeGuard[float]:
-    """Whether people can be shown this time: any client can write one, also what is not a number."""
+    """Whether a unix time can be formatted as a date. Other clients may store any number, even NaN."""
     return at is not None and _EARLIEST < at < _LATEST
 
 
 def clock(at: float | None, now: float, *, seconds: bool = True) -> str:
-    """A time as people say it, by the clock of this host: ``06:58``, ``yesterday, 21:40``, ``3 Mar 2027``."""
+    """Formats a unix time in this host's zone, as ``06:58``, ``yesterday, 21:40`` or ``3 Mar 2027``."""
     if not _is_time(at):
         return "" if at is None else "unknown"
     then, today = datetime.fromtimestamp(at), datetime.fromtimestamp(now)
@@ -51,7 +51,10 @@ def clock(at: float | None, now: float, *, seconds: bool = True) -> str:
 
 
 def since(at: float | None, now: float) -> str:
-    """``2m ago`` or ``in 2m``, in one unit from ten of it on, so that it changes seldom."""
+    """Formats a unix time relative to ``now``, such as ``2m ago`` or ``in 2m``.
+
+    From ten minutes, hours or days upwards, smaller units are dropped, so that the text rarely changes.
+    """
     if not _is_time(at):
         return ""
     seconds = int(abs(now - at))
@@ -61,37 +64,40 @@ def since(at: float | None, now: float) -> str:
 
 
 def duration(seconds: float | None) -> str:
-    """`span` for a value that may be unknown, or negative because two clocks differ."""
+    """Formats a duration with `span`. None gives "", and a negative value from clock skew counts as 0."""
     return "" if seconds is None else span(max(seconds, 0))
 
 
 def size(count: float) -> str:
-    """Bytes for people: ``612 MiB``."""
+    """Formats a number of bytes, such as ``612 MiB``."""
     if count < 1 << 20:
         return f"{count / 1024:.0f} KiB" if count >= 1024 else f"{count:.0f} B"
     return f"{count / (1 << 20):.0f} MiB" if count < 1 << 30 else f"{count / (1 << 30):.1f} GiB"
 
 
 def number(value: float) -> str:
-    """``1,204``; with one decimal below 10, unless that is 0; ``<0.1`` for a tiny value."""
+    """Formats a number, such as ``1,204``, ``2.5`` or ``<0.1``. Only numbers below 10 get a decimal."""
     if 0 < value < 0.05:
         return "<0.1"
     return f"{value:,.0f}" if value >= 10 else f"{value:.1f}".removesuffix(".0")
 
 
 def cut(value: object, most: int = _MAX_NAME) -> str:
-    """A name or a text of a task, at most so long, with invisible characters escaped."""
+    """Shortens a value's text to ``most`` characters, and escapes its invisible characters."""
     return _INVISIBLE.sub(lambda found: ascii(found[0])[1:-1], shortened(str(value), most))
 
 
 def code_parts(message: str) -> list[str]:
-    """Text and code in turn, for a message with names in backticks. Quoted values are left as they are."""
+    """Splits a message at its backticks into alternating text and code.
+
+    Backticks inside quoted values are ignored. A message with an unpaired backtick is not split.
+    """
     parts = replace_unquoted(cut(message, _MAX_MESSAGE), "`", "\0").split("\0")
     return parts if len(parts) % 2 else ["`".join(parts)]
 
 
 def command_parts(remedy: str) -> list[str]:
-    """Text and shell commands in turn. The text begins with a capital letter."""
+    """Splits a remedy into alternating text and shell commands, and capitalizes its first letter."""
     first, *rest = (cut(part, _MAX_MESSAGE) for part in parts_of(remedy))
     return [first[:1].upper() + first[1:], *rest]
 

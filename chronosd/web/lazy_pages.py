@@ -14,7 +14,10 @@ _log = get_logger("chronosd.web")
 
 
 class LazyPages:
-    """Serves the application that ``load`` returns. It runs in a thread, so probes are answered meanwhile."""
+    """An ASGI application that calls ``load`` at its first request, and then delegates to the result.
+
+    ``load`` runs in a thread, so that health checks are answered meanwhile.
+    """
 
     def __init__(self, load: Callable[[], ASGIApp]) -> None:
         self._load = load
@@ -24,7 +27,7 @@ class LazyPages:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         try:
             app = await self._loaded()
-        except asyncio.CancelledError:  # by the server as it stops, which would answer "internal error"
+        except asyncio.CancelledError:  # the server is stopping, and would otherwise answer "internal error"
             app = PlainTextResponse("The daemon is reloading or stopping; try again.\n", 503)
         except Exception:  # libraries may have been replaced on disk since the process began
             _log.exception("cannot load the pages")

@@ -35,7 +35,7 @@ class Rates:
         self._samples: deque[tuple[float, dict[Series, int]]] = deque()
 
     def take(self, document: Mapping[str, Any]) -> None:
-        """Adds the counters of the shared status, unless the last sample is less than `_MIN_S` older."""
+        """Adds a sample of the shared status's counters, unless the last one is under `_MIN_S` older."""
         at = float(document["at"])
         if self._samples and at - self._samples[-1][0] < _MIN_S:
             return

@@ -1,4 +1,4 @@
-"""Active tasks by daemon and worker, against their timeouts."""
+"""The page Active: the active tasks of each daemon and worker, and how close they are to their timeouts."""
 
 from __future__ import annotations
 
@@ -16,38 +16,38 @@ from chronosd.web.console.listing import for_page
 from chronosd.web.console.sources import Sources
 
 _MAX_READ = 100
-"""Tasks that are read of each queue."""
+"""The maximum number of active tasks that are read from each queue."""
 _NEARLY = 0.8
 """A task that has used this share of its timeout is highlighted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Active:
-    """A task that a worker has."""
+    """An active task, with its run time and timeout."""
 
     task: ListedTask
     running_s: float | None
-    """None if it was fetched and has not started."""
+    """How long the task has been running, or None if it was fetched but has not started."""
     timeout_s: float
 
     @property
     def share(self) -> float:
-        """How much of its time it has used."""
+        """The fraction of its timeout that the task has used."""
         return (self.running_s or 0.0) / self.timeout_s
 
     @property
     def tone(self) -> str:
-        """Amber shortly before the timeout."""
+        """The highlight colour: "amber" if the task is close to its timeout, else empty."""
         return "amber" if self.share >= _NEARLY else ""
 
 
 @dataclass(slots=True)
 class WorkerView:
-    """A worker and its tasks, the longest first."""
+    """A worker and its active tasks, the longest-running first."""
 
     number: str
     facts: DaemonWorker | None
-    """None if its daemon has written no data about this process."""
+    """What the daemon has announced about this worker, or None if it has announced nothing."""
     tasks: list[Active] = field(default_factory=list)
 
     @property
@@ -58,16 +58,16 @@ class WorkerView:
 
 @dataclass(slots=True)
 class Host:
-    """A daemon and its workers, by pid or else by consumer."""
+    """A daemon and its workers. ``workers`` is keyed by pid, or by consumer name if the pid is unknown."""
 
     facts: Daemon
     is_own: bool
-    """Whether it serves this console, which can scale and restart no other daemon."""
+    """Whether this is the daemon that serves the console. Only that daemon can be scaled or restarted."""
     workers: dict[str, WorkerView]
 
 
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
-    """The tasks of each worker."""
+    """Returns the template's data: the active tasks, grouped by daemon and worker."""
     stats = [queue_stats for queue_stats in await sources.queues.get() or () if queue_stats.active]
     names, daemons = [queue_stats.queue for queue_stats in stats], await sources.daemons.get() or ()
     tasks = await sources.ask(lambda inspector: _read(inspector, names))
@@ -91,7 +91,7 @@ def _read(inspector: Inspector, queues: Iterable[str]) -> list[ListedTask]:
 def _hosts(
     tasks: Iterable[ListedTask], daemons: Iterable[Daemon], config: Config, own: str, now: float
 ) -> dict[str, Host]:
-    """The daemons by name, also those without a task."""
+    """Groups active tasks by daemon and worker, keyed by the daemon's name. Includes idle daemons."""
     hosts = {
         daemon.name: Host(
             daemon,
@@ -119,7 +119,8 @@ def _hosts(
 
 
 def _holder(task: ListedTask, daemon: Daemon) -> DaemonWorker | None:
-    """The process that has the task. A draining or dead worker has the same number as its replacement."""
+    """Returns the daemon's worker that holds a task, or None if that worker is not announced."""
+    # the index alone is ambiguous: a draining or dead worker shares it with its replacement
     for worker in daemon.workers:
         if worker.generation is None:
             if any((running.queue, running.entry) == (task.queue, task.entry) for running in worker.tasks):
@@ -130,7 +131,11 @@ def _holder(task: ListedTask, daemon: Daemon) -> DaemonWorker | None:
 
 
 def _daemon_and_worker(consumer: str) -> tuple[str, str]:
-    """Daemon and worker: ``web1-3f2a9c10-0.4`` is worker 0 of ``web1-3f2a9c10``, in its fourth process."""
+    """Splits a consumer name into the daemon's name and the worker's index.
+
+    For example, ``web1-3f2a9c10-0.4`` is worker 0 of the daemon ``web1-3f2a9c10``, in generation 4. A UUID is
+    a consumer of chronos-go.
+    """
     try:
         UUID(consumer)
         return "chronos-go", consumer[:8]

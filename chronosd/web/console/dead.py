@@ -1,4 +1,4 @@
-"""Dead letters by cause, or those of one queue by kind and error."""
+"""The page Dead letters: all dead letters grouped by cause, or one queue's grouped by kind and error."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _SHOWN = 100
 
 
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
-    """Every reason, that with the most dead letters first, or that with the newest one."""
+    """Returns the template's data: the groups of dead letters, the largest or the most recent first."""
     found = await sources.dead_letters.get()
     if found is None and sources.dead_letters.error is not None:
         raise sources.dead_letters.error
@@ -40,6 +40,6 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
 
 
 def with_last_day(groups: Iterable[DeadLetterGroup]) -> list[tuple[DeadLetterGroup, Bars]]:
-    """Each group with the bars of its last 24 hours, as ``letters.html`` shows them."""
+    """Pairs each group with a bar chart of its last 24 hours, for ``letters.html``."""
     now = time.time()
     return [(group, draw(count_over_time(group.times, now - _DAY_S, now, _PARTS))) for group in groups]

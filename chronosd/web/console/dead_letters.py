@@ -1,4 +1,8 @@
-"""An immutable copy of the reasons and causes of dead letters: a thread updates the originals meanwhile."""
+"""Immutable snapshots of the dead letters' groups, which pages can render while a thread reads newer ones.
+
+A *reason* groups the dead letters with the same queue, kind and error pattern. A *cause* groups those with
+the same error pattern, across queues and kinds.
+"""
 
 from __future__ import annotations
 
@@ -19,42 +23,42 @@ class DeadLetterGroup:
     """The dead letters of one reason or cause, as they were when they were read."""
 
     key: str
-    """Stays the same while further dead letters are added; ``reason`` may not."""
+    """The group's id in the page. Unlike ``reason``, it stays the same when dead letters are added."""
     queues: tuple[str, ...]
     kinds: tuple[str, ...]
     reason: str
     """The name that `Inspector.run_all` takes; empty for "other errors"."""
     pattern: ErrorPattern
     times: tuple[float, ...]
-    """When each was archived, in unix seconds; the newest last."""
+    """When each dead letter was archived, in unix seconds, in ascending order."""
     samples: tuple[Sample, ...] = ()
-    """The newest first."""
+    """A few of the group's dead letters, the newest first."""
     differences: tuple[tuple[tuple[str, int], ...], ...] = ()
     """For each position where the errors differ, the words found there and how often."""
     by_kind: tuple[tuple[str, int], ...] = ()
     """For a cause with several reasons: the number of dead letters of each kind, the highest first."""
     by_queue: tuple[tuple[str, int], ...] = ()
-    """The same for each queue."""
+    """For a cause with several reasons: the number of dead letters in each queue, the highest first."""
     unread_until: float = 0.0
-    """For a reason: dead letters of its queue were left unread up to this unix time; 0 if none were."""
+    """For a reason: the unix time before which its queue has unread dead letters, or 0 if it has none."""
     failure_times: tuple[float, ...] = ()
-    """``times`` without those of the decisions, which bulk reruns leave out."""
+    """The ``times`` of the dead letters that are not decisions. Bulk reruns leave out decisions."""
     compensated_times: tuple[float, ...] = ()
-    """See `Reason.compensated_times`."""
+    """The ``times`` of the tasks with the decision ``compensated``, which are reported as failures too."""
 
     @property
     def count(self) -> int:
-        """How many there are."""
+        """The number of dead letters in the group."""
         return len(self.times)
 
     @property
     def decisions(self) -> int:
-        """How many of them bulk reruns leave out."""
+        """The number of dead letters that are decisions, which bulk reruns leave out."""
         return len(self.times) - len(self.failure_times)
 
     @property
     def failure_samples(self) -> list[Sample]:
-        """Those that are no decisions."""
+        """The ``samples`` that are not decisions."""
         return [sample for sample in self.samples if sample.decision is None]
 
     @property
@@ -69,7 +73,7 @@ class DeadLetterGroup:
         return {**where, "reason": self.reason}
 
     def reported_since(self, instant: float) -> list[float]:
-        """The ``times`` from this unix time on that are reported as failures."""
+        """Returns the times of the failures and compensated tasks that were archived since ``instant``."""
         parts = (self.failure_times, self.compensated_times)
         return [at for times in parts for at in times[bisect_left(times, instant) :]]
 
@@ -79,17 +83,17 @@ class DeadLetters:
     """All groups, and how far the dead letters have been read."""
 
     groups: tuple[DeadLetterGroup, ...]
-    """By queue, kind and error; those with the most dead letters first."""
+    """One group for each reason (queue, kind and error), the largest first."""
     causes: tuple[DeadLetterGroup, ...]
-    """The same dead letters by error alone."""
+    """One group for each cause (the error alone), the largest first."""
     seen: int
     total: int
     until: float
-    """When they were read, by the server's clock. Later ones are not among them."""
+    """When the dead letters were read, by the server's clock. Later dead letters are not included."""
     _read: dict[str, Reasons] = field(repr=False)
 
     def group_of(self, selection: Selection) -> DeadLetterGroup | None:
-        """The group whose buttons select these tasks, if there is one."""
+        """Returns the group that a form's selection refers to, or None if no group matches."""
         for group in (*self.causes, *self.groups):
             if group.reason == selection.reason and selection.queues in (None, group.queues):
                 return group
@@ -97,7 +101,7 @@ class DeadLetters:
 
 
 def read_dead_letters(inspector: Inspector, previous: DeadLetters | None) -> DeadLetters:
-    """Reads the newest dead letters of all queues; with ``previous``, only the new ones."""
+    """Reads and groups the newest dead letters of all queues. With ``previous``, reads only the new ones."""
     until = inspector.server_time()
     known = None if previous is None else previous._read
     read = read_newest_dead_letters(inspector, inspector.queue_names(), previous=known)
@@ -161,13 +165,16 @@ def _of_cause(cause: Cause, alike: Counter[str]) -> DeadLetterGroup:
 
 
 def _key(shape: str, alike: Counter[str]) -> str:
-    """Numbers the groups whose errors have the same shape."""
+    """Returns a group's key: a hash of ``shape`` and its number among the groups with that shape.
+
+    ``alike`` counts the shapes seen so far, and is updated.
+    """
     alike[shape] += 1
     return blake2b(f"{shape} {alike[shape]}".encode("utf-8", "replace"), digest_size=6).hexdigest()
 
 
 def _most(counts: Iterable[tuple[str, int]]) -> tuple[tuple[str, int], ...]:
-    """The words, with the further ones last."""
+    """Names the count of the empty word "others", and moves it to the end of the (word, count) pairs."""
     return tuple(
         sorted(((word or "others", count) for word, count in counts), key=lambda pair: pair[0] == "others")
     )

@@ -19,11 +19,14 @@ from chronosd.web.filters import clock
 _FILTERS = ("queue", "kind", "outcome", "text", "since", "until", "id")
 _SHOWN = 50
 _MAX_S = 0.5
-"""How long one request searches. console.js follows the link that continues."""
+"""The time limit of one request's search. console.js continues the search with further requests."""
 
 
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
-    """Fifty records that match the filters; with ``id``, the records of one task in full."""
+    """Returns the template's data: up to 50 records that match the query's filters.
+
+    With the filter ``id``, the page shows that task's records in full.
+    """
     asked = request.query_params
     chosen = {name: asked.get(name, "") if name == "id" else asked.get(name, "").strip() for name in _FILTERS}
     filters = {name: value for name, value in chosen.items() if value}
@@ -53,10 +56,12 @@ async def search(
     within_s: float = _MAX_S,
     queues: Sequence[str] | None = None,
 ) -> dict[str, Any]:
-    """Searches for a moment, and returns what ``records.html`` shows. Raises BrokerError and ValueError.
+    """Searches the history for up to ``within_s`` seconds, and returns the data for ``records.html``.
 
     Args:
         queues: where to search if no filter names a queue; by default in all queues.
+
+    Raises BrokerError and ValueError.
     """
     since, until = (_seconds(filters.get(name)) for name in ("since", "until"))
 

@@ -20,12 +20,12 @@ _MAX_FIELDS = 1000
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """The fields of a form, in their order."""
+    """The fields of a submitted HTML form, as (name, value) in their original order."""
 
     fields: tuple[tuple[str, str], ...] = ()
 
     def get(self, name: str) -> str:
-        """The first field with this name; empty if there is none."""
+        """Returns the value of the first field with this name, or "" if there is none."""
         return next((value for key, value in self.fields if key == name), "")
 
     def number(self, name: str) -> float | None:
@@ -50,7 +50,7 @@ class Form:
             ) from None
 
     def all(self, name: str) -> list[str]:
-        """Every field with this name."""
+        """Returns the values of all fields with this name."""
         return [value for key, value in self.fields if key == name]
 
 
@@ -63,7 +63,7 @@ class BadForm(Exception):
 
 
 async def read_form(request: Request, most: int) -> Form:
-    """The fields of a form whose body has at most that many bytes. Raises BadForm."""
+    """Reads the form in a request's body, which may have at most ``most`` bytes. Raises BadForm."""
     data = bytearray()
     try:
         async with asyncio.timeout(_SLOWEST_S):
@@ -84,13 +84,13 @@ async def read_form(request: Request, most: int) -> Form:
 
 
 def is_from_us(headers: Mapping[str, str], url: str | None) -> bool:
-    """Whether a page of ours has sent this request, as the browser says.
+    """Whether a request comes from the console's own origin, according to the browser's headers.
 
     Args:
-        url: ``http.url``: a proxy may have changed the ``Host`` header.
+        url: the setting ``http.url``. Its origin counts too, because a proxy may change the ``Host`` header.
     """
     site = headers.get("sec-fetch-site")
-    if site is not None:  # browsers send it where they trust the connection: https and localhost
+    if site is not None:  # browsers send this header only over https and to localhost
         return site == "same-origin"
     origin = urlsplit(headers.get("origin", ""))
     if origin.scheme not in ("http", "https") or not origin.netloc:
@@ -100,9 +100,10 @@ def is_from_us(headers: Mapping[str, str], url: str | None) -> bool:
 
 
 def way_back(text: str) -> str:
-    """The relative URL of the page to return to, as ``back`` says; that of the first page if it is not ours.
+    """Turns a form's ``back`` field into a safe URL to redirect to.
 
-    It is relative to the console's first page and begins with ``./``, so it cannot lead to another site.
+    The result is relative to the console's root and begins with ``./``, so it cannot lead to another site. It
+    is the root itself if the path is unsafe, or is ``do``, ``login`` or ``logout``.
     """
     text = text.removeprefix("./")
     path = text.partition("?")[0]

@@ -1,6 +1,8 @@
-"""The bar charts of the console, and the history of what all daemons have counted, in total and of one kind.
+"""The console's bar charts of attempts, failures, wait times and run times.
 
-A chart is the path of an SVG whose height is 100 and in which each bar is 1 wide.
+The data is a time series of the counters of all daemons (`LiveHistory`), not the records that the setting
+``history`` keeps. A *point* has the counts of one interval, and a bar combines one or more points. Bars are
+drawn as an SVG path that is 100 high, in which each bar takes a width of 1.
 """
 
 from __future__ import annotations
@@ -17,17 +19,17 @@ from chronosd.web.filters import clock, number
 
 _WIDTH = 0.72
 _MIN_BAR_HEIGHT = 3.0
-"""The height of the smallest bar that is not zero: it has to be seen."""
+"""The minimum height of a bar whose value is not zero, so that the bar stays visible."""
 
 _MAX_BARS = 100
 _SPARK_BARS = 31
 _MAX_S = 2 * BOUNDS_S[-1]
-"""Longer waits have no bound in the counters."""
+"""The wait time that is shown for waits above the histogram's highest bound."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bars:
-    """A row of bars."""
+    """A row of ``count`` bars, as an SVG path."""
 
     count: int
     path: str
@@ -35,28 +37,28 @@ class Bars:
 
 @dataclass(frozen=True, slots=True)
 class Chart:
-    """Bars with a scale."""
+    """A bar chart with its title, scale and labels."""
 
     title: str
     now: str
-    """The value above the bars."""
+    """The formatted headline value, which is shown above the bars."""
     unit: str
     bars: Bars
     labels: tuple[str, ...]
     """The label of each bar."""
     most: str
-    """The value of the full height."""
+    """The formatted value at the top of the scale."""
     begin: str
-    """When the first bar begins."""
+    """The formatted time at which the first bar begins."""
     front: Bars | None = None
-    """Lower bars before the others."""
+    """A second series of lower bars, which is drawn in front of ``bars``."""
     tone: str = ""
     marks: tuple[int, ...] = ()
-    """The bars within which a daemon has started or reloaded."""
+    """The indexes of the bars during which a daemon has started or reloaded."""
 
 
 def draw(values: Sequence[float], top: float = 0.0) -> Bars:
-    """Bars without a scale. ``top`` is the value of the full height; by default the highest."""
+    """Draws a bar for each value. ``top`` is the value at full height; by default the largest value."""
     top = top or max(values, default=0) or 1
     path = "".join(
         f"M{index} 100V{100 - max(_MIN_BAR_HEIGHT, 100 * min(value / top, 1)):.1f}h{_WIDTH}V100z"
@@ -67,7 +69,7 @@ def draw(values: Sequence[float], top: float = 0.0) -> Bars:
 
 
 def count_over_time(times: Iterable[float], begin: float, end: float, count: int) -> list[int]:
-    """How many of the times lie in each of ``count`` equal parts from ``begin`` to ``end``."""
+    """Counts the ``times`` in each of ``count`` equal bins between ``begin`` and ``end``."""
     found = [0] * count
     for at in times:
         if begin <= at < end:
@@ -78,17 +80,17 @@ def count_over_time(times: Iterable[float], begin: float, end: float, count: int
 def label(
     values: Sequence[float], times: Sequence[float], now: float, say: Callable[[float], str] = number
 ) -> tuple[str, ...]:
-    """The labels of bars that begin at these unix times."""
+    """Returns a label such as "12 at 06:58" for each bar. ``times`` are the bars' start times."""
     return tuple(f"{say(value)} at {clock(at, now)}" for value, at in zip(values, times, strict=True))
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """Some points together, which make one bar."""
+    """Consecutive points of the time series, summed to form one bar."""
 
     at: float
     minutes: float
-    """How long the daemons have counted for it."""
+    """The number of minutes during which daemons have counted, by which rates are divided."""
     total: HistoryPoint
     points: Sequence[HistoryPoint]
 
@@ -112,18 +114,18 @@ class Part:
         return KindCounts.total(point.kinds[kind] for point in self.points if kind in point.kinds)
 
     def wait(self, share: float) -> float:
-        """The seconds within which this share of the tasks has started; 0 if none has."""
+        """Returns the quantile ``share`` of the wait times in seconds, or 0 if no task has started."""
         return min(self.total.wait_s(share) or 0.0, _MAX_S)
 
 
 def charts(live: LiveHistory, now: float) -> list[Chart]:
-    """Tasks ended, failed attempts, and the wait before the start; empty if nothing is known yet."""
+    """Returns the overview's charts of attempts, failed attempts and wait time; [] without data."""
     if not any(point.is_known for point in live.points):
         return []
     parts = _together(live, _MAX_BARS)
     if bar := _newest_bar(live, parts):
         newest, minutes, period = bar, 1.0, "per minute"
-    else:  # a rate could exceed every bar, because they are not extrapolated
+    else:  # show totals: a rate per minute could exceed every bar, since bars are not extrapolated
         newest = _part(live, live.points, least_s=1.0)
         minutes, period = newest.minutes, _in_period(newest)
     share = 100 * newest.failed / newest.ended if newest.ended else 0.0
@@ -149,7 +151,10 @@ def charts(live: LiveHistory, now: float) -> list[Chart]:
 
 
 def of_kind(live: LiveHistory, kind: str, now: float) -> list[Chart]:
-    """A kind's attempts, failures and run time, each below its mean; empty if it has no attempts."""
+    """Returns a kind's charts of attempts, failed attempts and run time; [] if it has no attempts.
+
+    Each chart's headline is its mean over the whole period.
+    """
     whole = _part(live, live.points, least_s=1.0)
     total = whole.of_kind(kind)
     if not total.ended:
@@ -159,7 +164,8 @@ def of_kind(live: LiveHistory, kind: str, now: float) -> list[Chart]:
     ended = [counts.ended / minutes for counts, minutes in bars]
     failed = [counts.failed / minutes for counts, minutes in bars]
     minutes, period, in_total = whole.minutes, "per minute", f", {number(total.ended)} in total"
-    if total.ended / minutes > max(ended) or total.failed / minutes > max(failed):  # as in the first minutes
+    # happens in the first minutes; show totals instead of a mean that exceeds every bar
+    if total.ended / minutes > max(ended) or total.failed / minutes > max(failed):
         minutes, period, in_total = 1.0, _in_period(whole), ""
     return [
         axis.chart("Attempts", total.ended / minutes, period + in_total, ended),
@@ -176,7 +182,7 @@ def of_kind(live: LiveHistory, kind: str, now: float) -> list[Chart]:
 
 @dataclass(frozen=True, slots=True)
 class _Axis:
-    """The bars' times and marks, which the charts of a page share."""
+    """The time axis that the charts of a page share, with its marks for starts and reloads."""
 
     parts: Sequence[Part]
     now: float
@@ -210,7 +216,7 @@ class _Axis:
 
 
 def of_queues(live: LiveHistory) -> dict[str, tuple[float, Bars]]:
-    """For each queue, how many attempts end per minute, and small bars for the whole time."""
+    """Returns the current attempts per minute and a sparkline for each queue, keyed by its name."""
     parts, newest = _together(live, _SPARK_BARS), _newest(live)
     names = {name for part in parts for name in part.total.ended}
     return {
@@ -227,7 +233,10 @@ def _in_period(part: Part) -> str:
 
 
 def _newest_bar(live: LiveHistory, bars: Sequence[Part]) -> Part | None:
-    """The last whole bar, unless a later bar exceeds it; None if no bar is whole."""
+    """Returns the bar for a chart's headline: the last complete bar, or a later bar with a higher rate.
+
+    Returns None if no bar is complete.
+    """
     ended = {point.at for point in live.complete if point.is_known}
     whole = [
         index for index, bar in enumerate(bars) if bar.at >= live.began_at and bar.points[-1].at in ended
@@ -236,10 +245,10 @@ def _newest_bar(live: LiveHistory, bars: Sequence[Part]) -> Part | None:
 
 
 def _newest(live: LiveHistory) -> Part:
-    """The part whose rates count as current: the last whole point, unless the current point exceeds it.
+    """Returns the part whose rates count as current: the last complete point, or a busier later point.
 
-    A few seconds are not extrapolated while there is a whole point: tasks come in bursts, and daemons of
-    version 0.5 report a minute only after its end.
+    While a complete point exists, the first seconds of a new point are not extrapolated to a rate. Tasks come
+    in bursts, and daemons of version 0.5 report a minute only after its end.
     """
     whole = [point for point in live.complete if point.is_known and point.at >= live.began_at]
     if not whole:
@@ -249,7 +258,7 @@ def _newest(live: LiveHistory) -> Part:
 
 
 def _together(live: LiveHistory, most: int) -> list[Part]:
-    """At most so many parts, which all have the same number of points."""
+    """Combines the points into at most ``most`` equal parts. Drops the oldest points that are left over."""
     points = live.points
     size = -(-len(points) // most) or 1
     starts = range(len(points) % size, len(points), size)
@@ -257,7 +266,10 @@ def _together(live: LiveHistory, most: int) -> list[Part]:
 
 
 def _part(live: LiveHistory, points: Sequence[HistoryPoint], least_s: float = 60.0) -> Part:
-    """By default, less than a minute is not extrapolated: its bar grows with the attempts."""
+    """Sums points into a `Part`, whose rates are computed over at least ``least_s`` seconds.
+
+    With the default, less than a minute is not extrapolated, so the newest bar grows as attempts end.
+    """
     ended: Counter[str] = Counter()
     failed: Counter[str] = Counter()
     waits: Counter[float] = Counter()

@@ -1,7 +1,7 @@
-"""Runs one long action in the background, and reports its progress.
+"""Runs one bulk action at a time in the background, and reports its progress.
 
-If the web process ends meanwhile, the action ends with the page of tasks that it is changing. The other tasks
-stay as they are, and the user can start it again.
+If the web process stops meanwhile, the action ends after its current page (batch) of tasks. The remaining
+tasks are unchanged, and the user can start the action again.
 """
 
 from __future__ import annotations
@@ -18,40 +18,40 @@ from chronosd.log import get_logger
 _log = get_logger("chronosd.web")
 
 _SHOWN_S = 30.0
-"""How long pages say how the last job has ended."""
+"""How long pages keep showing the result of a job that has ended."""
 
 Call = Callable[[Inspector, Callable[[Page], None]], Moves]
-"""Changes tasks page by page, and reports each page."""
+"""The function of a job. It changes tasks in pages, and passes each page to the callback."""
 
 
 class _Stopped(Exception):
-    """Ends a call between two pages."""
+    """Raised by the progress callback to stop a job between two pages of tasks."""
 
 
 @dataclass(slots=True)
 class Job:
-    """A long action of one user."""
+    """A bulk action that a user has started, and its progress."""
 
     user: str
     verb: str
     """What happens to the tasks: ``run again`` or ``deleted``."""
     queue: str
-    """Its name, or the number of queues."""
+    """The queue's name, or a text such as "3 queues"."""
     total: int | None
     """How many tasks it will probably change; None if that is not known."""
     facts: Mapping[str, str] = field(default_factory=dict)
-    """What the log line about its end says besides."""
+    """Additional fields for the log line about the job's end."""
     moved: int = 0
     refused: int = 0
     left_out: int = 0
     error: str = ""
     is_stopped: bool = False
     ended_at: float | None = None
-    """Monotonic."""
+    """When the job ended, by ``time.monotonic``; None while it runs."""
 
     @property
     def text(self) -> str:
-        """How far it is, or how it has ended."""
+        """A sentence for the user about the job's progress or result."""
         count = f"{self.moved:,}"
         if self.ended_at is None and self.total is not None:
             count += f" of {max(self.total, self.moved):,}"
@@ -66,10 +66,10 @@ class Job:
 
 
 class Jobs:
-    """At most one job at a time.
+    """Runs background jobs, at most one at a time.
 
     Args:
-        on_end: called when one has ended.
+        on_end: called when a job has ended.
     """
 
     def __init__(self, inspector: Inspector, on_end: Callable[[], None]) -> None:
@@ -80,7 +80,7 @@ class Jobs:
 
     @property
     def shown(self) -> Job | None:
-        """The job that runs, or has ended just now."""
+        """The job that pages show: one that is running or has just ended, else None."""
         job = self._job
         is_old = job is not None and job.ended_at is not None and time.monotonic() - job.ended_at > _SHOWN_S
         return None if is_old else job
@@ -98,14 +98,14 @@ class Jobs:
         self._task = asyncio.get_running_loop().create_task(self._run(job, call))
 
     def stop(self) -> None:
-        """Has the job end after the tasks that it is just changing."""
+        """Asks the running job to stop after its current page of tasks."""
         if self._job is not None and self.is_busy:
             self._job.is_stopped = True
 
     async def _run(self, job: Job, call: Call) -> None:
         try:
             await asyncio.to_thread(self._call, job, call)
-        except asyncio.CancelledError:  # the web process ends, and waits for the thread
+        except asyncio.CancelledError:  # the web process is stopping, and will wait for the thread
             job.is_stopped = True
             raise
         self._on_end()

@@ -1,4 +1,4 @@
-"""The kinds of tasks on all daemons: their rate, failure rate and run time, and what a deployment changed."""
+"""The page Kinds: each kind's rate, failures and run time, and how a deployment has changed them."""
 
 from __future__ import annotations
 
@@ -29,22 +29,28 @@ _DEPLOYMENTS = 5
 
 @dataclass(frozen=True, slots=True)
 class KindRow:
-    """One kind over the whole period."""
+    """A table row with one kind's statistics for the chosen period."""
 
     kind: str
-    """Empty for the kinds that are not counted by name."""
+    """The kind's name; empty in the row that sums the kinds that daemons do not count separately."""
     attempts: int
     per_minute: float
     failed_share: float
     mean_s: float | None
-    """None if no attempt was timed, as when all of them crashed their workers."""
+    """The mean run time. None if no attempt was timed, as when all attempts crashed their workers."""
     median_s: float | None
-    """The upper bound of a histogram's bucket, like ``p99_s``; infinite above the highest bound."""
+    """The median run time, as the upper bound of a histogram bucket; infinite above the highest bound.
+
+    ``p99_s`` is approximated in the same way.
+    """
     p99_s: float | None
     change: Change | None = None
-    """None without a deployment, or with too few attempts on one side of it."""
+    """How the kind changed with the deployment.
+
+    None without a deployment, or if there are too few attempts before or after it.
+    """
     stopped_after: int = 0
-    """Its attempts before the deployment, if it has stopped running since; otherwise 0."""
+    """The number of attempts before the deployment if the kind has not run since, otherwise 0."""
 
 
 _COLUMNS: Columns[KindRow] = {
@@ -59,7 +65,7 @@ _COLUMNS: Columns[KindRow] = {
 
 
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
-    """The kinds with attempts in the chosen period, by default the busiest first."""
+    """Returns the template's data: the kinds with attempts in the chosen period, by default busiest first."""
     hours = hours_in(request.query_params)
     history = sources.history[hours]
     live = await history.get()

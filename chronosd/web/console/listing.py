@@ -10,11 +10,14 @@ from chronosd.web.filters import cut
 
 
 def for_page(task: ListedTask) -> ListedTask:
-    """The task with the beginning of its arguments as text: pages are remembered, and these may be long."""
+    """Returns a copy of a listed task whose arguments are a shortened text.
+
+    The data of pages is cached, and full arguments could take much memory.
+    """
     return replace(task, args=cut(task.args_text), args_start="")
 
 
 def number_in(query: Mapping[str, str], name: str) -> int:
-    """A count that a link carries from one request of a search to the next; 0 if it is missing or wrong."""
+    """Returns a query parameter as a non-negative integer, or 0 if it is missing or invalid."""
     value = query.get(name, "")
     return int(value) if value.isdecimal() and len(value) < 16 else 0

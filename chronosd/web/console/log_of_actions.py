@@ -1,4 +1,4 @@
-"""What operators did, the newest first."""
+"""The page Action log: what operators did, the newest first."""
 
 from __future__ import annotations
 

@@ -19,28 +19,34 @@ from chronosd.web.console.render import render
 from chronosd.web.console.sessions import Caller, Sessions, log_refusal, network_of
 
 _FREE = 5
-"""How many attempts are allowed without a pause."""
+"""The number of login attempts that are allowed in quick succession."""
 _EVERY_S = 10.0
-"""After those, one attempt is allowed in this time."""
+"""Once the free attempts are used up, the time between two further login attempts."""
 _REMEMBERED = 10_000
 
 _log = get_logger("chronosd.web")
 
 _MAX_FORM = 16_384
 _MAX_WAITING = 20
-"""How many logins may wait for their check. Each takes a fraction of a second."""
+"""How many logins may wait for their password check, which takes a fraction of a second."""
 
 
 class Attempts:
-    """Counts attempts to log in, by name and by address. Every `_EVERY_S` it forgets one of them."""
+    """Rate-limits login attempts for each user name and each client address, as a leaky bucket.
+
+    One counted attempt expires every `_EVERY_S` seconds.
+    """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._clean_at: OrderedDict[str, float] = OrderedDict()
-        """When all attempts of a name or address will be forgotten; those that tried last are last."""
+        """When all attempts of a name or address will have expired; the most recently used key is last."""
 
     def begin(self, *keys: str) -> float:
-        """Counts an attempt and returns 0; or counts nothing and returns the seconds until one is allowed."""
+        """Counts a login attempt against each key, and returns 0.
+
+        If a key is over its limit, counts nothing and returns the seconds until an attempt is allowed.
+        """
         now = self._clock()
         ends = [max(self._clean_at.get(key, 0.0), now) + _EVERY_S for key in keys]
         wait_s = max(ends) - now - _FREE * _EVERY_S
@@ -61,20 +67,20 @@ class Attempts:
 
 
 class Login:
-    """Answers everything below ``/login``."""
+    """Handles the requests for ``/login``."""
 
     def __init__(self, sessions: Sessions, link_key: bytes, url: str | None) -> None:
         self._sessions = sessions
         self._link_key = link_key
         self._url = url
         self._used: dict[str, float] = {}
-        """The links that were used in the last five minutes, and when they were made."""
+        """The creation time of each recently used login link, keyed by its number, to prevent its reuse."""
         self._attempts = Attempts()
         self._checking = asyncio.Lock()
         self._waiting = 0
 
     async def answer(self, request: Request, caller: Caller) -> Response:
-        """Shows the page, or logs in and leads to the page that was asked for."""
+        """Shows the login page, or logs the user in and redirects to the page that was requested."""
         if request.method == "POST":
             return await self._log_in(request, caller)
         if request.method == "GET" and (link := request.query_params.get("once")):

@@ -1,6 +1,7 @@
-"""The form that enqueues a task of a kind under ``http.enqueue``. Only imported for such a kind.
+"""The form that enqueues a task of a kind that is listed under ``http.enqueue``.
 
-If the form names a stored task, it enqueues a copy: it proposes that task's arguments and key.
+If the form names a stored task, it enqueues a copy, and is prefilled with that task's arguments and key. This
+module is imported only when the form is first used.
 """
 
 from __future__ import annotations
@@ -24,18 +25,24 @@ if TYPE_CHECKING:
     from chronosd.config.schema import Config
 
 DELETE = "delete-original"
-"""The field of the box that deletes the original of a copy."""
+"""The field name of the checkbox that deletes the original task after its copy is enqueued."""
 _OPTION = "option-"
-"""Begins the field of a computed option. A field named ``key`` would be logged, and may quote an argument."""
+"""The prefix of the field names for options that the kind normally computes from the arguments.
+
+Without it, a field named ``key`` would be logged, and its value may contain an argument.
+"""
 _KEPT_KEY = "kept-key"
-"""Shows a key that the original's call has set. The copy takes it from the stored task, not from the form."""
+"""The name of a hidden field with the original task's key, if that key was passed explicitly.
+
+The field's value is only displayed. The copy gets its key from the stored task, not from the form.
+"""
 _BY_CELERY = "A worker of this queue calls the task's apply_async. Celery then decides its route and retries."
 _EXAMPLES = {"date": "2026-02-28", "datetime": "2026-02-28T09:30:00Z", "time": "09:30", "timedelta": "PT90S"}
-"""For the types whose JSON is not obvious."""
+"""Example values for the parameter types whose JSON form is not obvious."""
 
 
 async def first_question(sources: Sources, form: Form) -> Question:
-    """Asks for the arguments. Raises ChronosError."""
+    """Returns the initial form for a new task's arguments. Raises ChronosError."""
     listed = await _read(sources, form)
     args, key, fields = listed.proposed_args, "", [("id", str(uuid4()))]
     if form.get("task"):
@@ -56,7 +63,10 @@ async def first_question(sources: Sources, form: Form) -> Question:
 
 
 async def next_question(sources: Sources, form: Form, error: Exception, text: str) -> Question:
-    """Asks again after an error, with the same input, even if Redis does not answer."""
+    """Returns the form again after an error, with the user's input and the message ``text``.
+
+    Works even if Redis does not answer.
+    """
     listed = None
     with suppress(ChronosError):
         listed = await _read(sources, form)
@@ -72,7 +82,7 @@ async def next_question(sources: Sources, form: Form, error: Exception, text: st
 
 
 def send(inspector: Inspector, config: Config, form: Form) -> Enqueued:
-    """Enqueues the task of a form, once. Raises ChronosError."""
+    """Enqueues the form's task, unless an earlier submission of this form has. Raises ChronosError."""
     listed = listed_kind(inspector, config, form.get("kind"))
     return enqueue_listed(
         inspector,
@@ -98,9 +108,11 @@ def _original(inspector: Inspector, form: Form) -> TaskDetails:
 
 
 def _kept_key(inspector: Inspector, form: Form, listed: ListedKind) -> str:
-    """The key of a copy's original, which may be gone because this form has already deleted it.
+    """Returns the key of the task that is being copied.
 
-    A dead letter that is gone for another reason may have succeeded, or another operator has replaced it.
+    If the original is gone, returns "" when that is harmless, as when an earlier submission of this form has
+    deleted it. Otherwise raises InvalidTask: the copy would lose its key, or could repeat the work of a dead
+    letter that has succeeded or that another operator has replaced.
     """
     try:
         return _original(inspector, form).key
@@ -114,7 +126,10 @@ def _kept_key(inspector: Inspector, form: Form, listed: ListedKind) -> str:
 
 
 def _arguments(form: Form, listed: ListedKind) -> Any:
-    """A bare number for a ``Decimal`` becomes text, as producers write it: a float would lose digits."""
+    """Returns the form's decoded arguments, with numbers for ``Decimal`` parameters turned into strings.
+
+    Producers encode a ``Decimal`` as a string too, because a float would lose digits.
+    """
     args = form.json("value")
     if not isinstance(args, dict):
         return args
@@ -128,7 +143,8 @@ def _required(hint: str) -> str:
 
 
 def _computed(form: Form) -> dict[str, str]:
-    """With a pasted space, a key would be another key, and escape its pause and its limits."""
+    """Returns the values that the user entered for the kind's computed options, keyed by option."""
+    # strip, because a pasted space would make a different key, which escapes the key's pause and limits
     return {
         name.removeprefix(_OPTION): value.strip() for name, value in form.fields if name.startswith(_OPTION)
     }

@@ -1,4 +1,4 @@
-"""One kind: its attempts, failures and run time over time, its errors, its options and its latest records."""
+"""The page of one kind: charts of its attempts, and its errors, options and latest history records."""
 
 from __future__ import annotations
 
@@ -20,7 +20,10 @@ _GROUPS = 20
 _QUEUES = 100
 _RECORDS = 10
 _SEARCH_S = 0.05
-"""Short, because each refresh searches again. The page History searches to the end."""
+"""The time limit for searching the history.
+
+It is short, because each refresh of the page searches again. The page History searches all records.
+"""
 _RARE_SEARCH_S = 0.25
 
 
@@ -68,7 +71,11 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
 async def _latest_records(
     sources: Sources, kind: str, queues: list[str], live: LiveHistory
 ) -> dict[str, Any]:
-    """If the newest records have none of a rare kind, its counts tell where to search."""
+    """Searches the history for a kind's latest records, and returns the data for ``records.html``.
+
+    If a quick search of the newest records finds none, a second search starts at the time when daemons last
+    counted the kind.
+    """
     found = await ended.search(sources, {"kind": kind}, "", _RECORDS, _SEARCH_S, queues)
     ran_until = max((point.at + point.seconds for point in live.points if kind in point.kinds), default=None)
     if found["records"].tasks or not found["records"].next or ran_until is None:

@@ -24,7 +24,7 @@ from chronosd.web.console.render import decode
 from chronosd.web.console.sources import Sources
 
 STATES = (State.PENDING, State.ACTIVE, State.SCHEDULED, State.RETRY, State.ARCHIVED, State.COMPLETED)
-"""In the order of a task's life."""
+"""The states in the order of a task's life, which is the order of the page's tabs."""
 
 _ORDERS = {
     State.PENDING: "newest first",
@@ -46,7 +46,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     key = asked.get("key", "")  # not stripped: a key may end with a space
     sleeping = asked.get("sleeping", "") if asked.get("state") == "retry" else ""
     since_at = datetime.fromisoformat(since).timestamp() if since else None
-    earlier = number_in(asked, "found") % _SHOWN  # by the requests that have begun to fill this page
+    earlier = number_in(asked, "found") % _SHOWN  # rows that earlier requests have added to this page
 
     def read(inspector: Inspector) -> dict[str, Any]:
         details = inspector.queue_details(queue, sources.config.recover_min_idle)
@@ -126,7 +126,7 @@ async def _backlog(sources: Sources, stats: QueueStats) -> dict[str, Any]:
 
 
 def _limits(config: QueueConfig | None, keys: KeyList) -> list[str]:
-    """What this daemon's configuration says of the queue, and the limits that are stored in Redis."""
+    """Describes a queue's weight and limits in this daemon's configuration, and its key limits in Redis."""
     stored = [limits_in_words(keys.limits)] if keys.limits else []
     if config is None:
         return ["not served by this daemon", *stored]

@@ -29,7 +29,7 @@ _SHOWN_ELSEWHERE = {
     *("id", "queue", "state", "kind", "arguments", "result", "chain", "group", "workflow"),
     *("last error", "problem", "error", "progress", "cursor", "cancelled", "lease renewed"),
 }
-"""The labels of facts that the list of details leaves out."""
+"""The labels of the facts that the list of details omits, because the page shows them elsewhere."""
 
 _TIMES = {
     State.SCHEDULED: "Due",
@@ -46,7 +46,7 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     timeline = await sources.ask(lambda inspector: timeline_of(inspector, task))
     reasons: Sequence[WaitReason] = ()
     group = parent = None
-    with suppress(BrokerError):  # they need other keys, which may be damaged or on a node that is down
+    with suppress(BrokerError):  # these read other Redis keys, which may be damaged or on a node that is down
         reasons = await sources.ask(lambda inspector: inspector.why_waiting(task, sources.config))
         group = await sources.ask(lambda inspector: inspector.group_status(task))
         parent = await sources.ask(lambda inspector: parent_of(inspector, task))
@@ -97,14 +97,18 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
 
 
 def _is_shown_elsewhere(reason: WaitReason, task: TaskDetails) -> bool:
-    """The heading has the time, and the list of steps has the waits, but no remedy for a lost child."""
+    """Whether the page already shows this reason for waiting, in its heading or its list of steps.
+
+    A reason whose remedy reruns the task is not redundant, because the list of steps has no remedy for a lost
+    child.
+    """
     if reason.code == "subtask":
         return command("task run", task.queue, task.id) not in reason.remedy
     return reason.code in ("not-due", "signal", "sleep")
 
 
 def _without_error(stack: str, error: str) -> str:
-    """The stack without the lines at its end that repeat the error: it stands above."""
+    """Removes the error message from the end of a stack trace, because the page already shows it above."""
     text = stack.rstrip()
     return text.removesuffix(error).rpartition("\n")[0] if error and text.endswith(error) else text
 

@@ -1,4 +1,4 @@
-"""The first page: what needs attention, charts, queues and daemons."""
+"""The page Overview, at the console's root: what needs attention, charts, queues and daemons."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from chronosd.web.console.sources import Hosts, Sources, hours_in
 _MAX_QUEUES = 500
 _MAX_DAEMONS = 200
 _MAX_SPARKS = 50
-"""With more queues their small charts are left out: they would make most of the page."""
+"""The maximum number of queues for showing sparklines, which would otherwise be most of the page."""
 
 _COLUMNS: Columns[QueueStats] = {
     "pending": ("Pending", lambda queue: queue.pending),
@@ -32,7 +32,7 @@ _COLUMNS: Columns[QueueStats] = {
 
 
 async def collect(sources: Sources, request: Request) -> dict[str, Any]:
-    """The state of everything, worst first."""
+    """Returns the template's data: problems, charts, queues and daemons."""
     hours = hours_in(request.query_params)
     queues = await sources.require_queues()
     examined, letters, live, hosts, local = await asyncio.gather(

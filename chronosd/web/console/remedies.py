@@ -9,7 +9,7 @@ from chronosd.config.command_line import command
 
 
 class Button(NamedTuple):
-    """An action of ``actions``, with the fields of its form."""
+    """A button that submits the action ``do`` with these form fields. See the module ``actions``."""
 
     do: str
     label: str
@@ -17,9 +17,9 @@ class Button(NamedTuple):
 
 
 def buttons_for(queue: str, task_id: str = "", key: str = "", daemon: str = "") -> dict[str, Button]:
-    """The buttons for a queue, its task and its key, or for a daemon, by the command that each replaces.
+    """Returns the buttons for a queue, task and key, or for a daemon, keyed by the equivalent command.
 
-    A button appears only where a remedy has exactly that command, so both always have the same target.
+    A page shows a button only in place of exactly that shell command, so both have the same target.
     """
     if daemon:
         return {
@@ -35,7 +35,7 @@ def buttons_for(queue: str, task_id: str = "", key: str = "", daemon: str = "") 
         resume = Button("resume-key", "Resume key", {"queue": queue, "key": key})
         buttons[command("queue resume", queue, key=key)] = resume
     if task_id:
-        # A finding may be half a minute old: with this field, the action allows for a change of state.
+        # A finding may be half a minute old. The field `finding` makes the action allow for a changed state.
         task = {"queue": queue, "task": task_id, "finding": "yes"}
         buttons |= {
             command("task run", queue, task_id): Button("run", "Run now", task),

@@ -1,6 +1,6 @@
-"""Makes pages of templates and data.
+"""Renders the console's templates to HTTP responses, and builds its URLs.
 
-All URLs in a page are relative, so the console works below any prefix.
+All URLs in a page are relative, so the console works below any path prefix.
 """
 
 from __future__ import annotations
@@ -24,16 +24,16 @@ from chronosd.wording import json_text
 _MAX_VALUE = 100_000
 
 _TOKEN = f"token-{secrets.token_hex(16)}"
-"""Stands for the token while a page is made: its tag must not change with each token."""
+"""A placeholder for the CSRF token during rendering, so that the ETag does not depend on the token."""
 _ENCODED = re.compile(r"~([0-9A-F]{2})")
 
 
 def render(request: Request, template: str, context: Mapping[str, Any], status: int = 200) -> Response:
-    """A page, or 304 if the browser has it already.
+    """Renders a template to a response, or returns 304 if the browser's ETag matches.
 
-    Pages with a head and a foot need what `Sources.common` returns. Every template is also given ``user``,
-    ``token`` and ``notice`` (see ``guard``), ``root`` (the way to the console's first page) and ``here`` (the
-    way from there to this page).
+    For a page with the usual header and footer, ``context`` must include `Sources.common`. Every template
+    also gets ``user``, ``token`` and ``notice`` (see ``guard``). Its variables ``root`` and ``here`` are the
+    results of the functions `root` and `here`.
     """
     state = request.state
     text = templates.get_template(template).render(
@@ -53,12 +53,12 @@ def render(request: Request, template: str, context: Mapping[str, Any], status: 
 
 
 def root(request: Request) -> str:
-    """The relative URL of the console's first page, as seen from this page; it ends with a slash."""
+    """Returns the URL of the console's root, relative to the requested page. It ends with a slash."""
     return "../" * (_path(request).count("/") - 1) or "./"
 
 
 def here(request: Request) -> str:
-    """The relative URL of this page, as seen from the console's first page."""
+    """Returns the URL of the requested page with its query, relative to the console's root."""
     query = request.scope.get("query_string", b"").decode("latin-1")
     return quote(_path(request)[1:], safe="/~:@") + (f"?{query}" if query else "")
 
@@ -69,8 +69,11 @@ def _path(request: Request) -> str:
 
 
 def encode(name: object) -> str:
-    """A name as one part of a URL's path. Servers and browsers change ``/`` and ``..`` even if they are
-    percent-encoded, and no route matches a line break: these become ``~2F``, ``~2E~2E`` and ``~0A``."""
+    """Encodes a name as one segment of a URL's path.
+
+    Percent-encoding is not enough: servers and browsers still rewrite ``/`` and ``..``, and no route matches
+    a line break. These become ``~2F``, ``~2E~2E`` and ``~0A``.
+    """
     text = str(name).replace("~", "~7E").replace("/", "~2F").replace("\n", "~0A")
     if text in (".", ".."):
         text = text.replace(".", "~2E")
@@ -78,17 +81,17 @@ def encode(name: object) -> str:
 
 
 def decode(part: str) -> str:
-    """The name that `encode` was given, from a path in which percent-encoding is undone."""
+    """Reverses `encode`, for a path segment that is already percent-decoded."""
     return _ENCODED.sub(lambda found: chr(int(found[1], 16)), part)
 
 
 def url_of_task(queue: str, task_id: str) -> str:
-    """The relative URL of a task's page, as seen from the console's first page."""
+    """Returns the URL of a task's page, relative to the console's root."""
     return f"tasks/{encode(queue)}/{encode(task_id)}"
 
 
 def pretty(value: Any) -> str:
-    """Arguments or a result over several lines; only the command line shows very long ones as a whole."""
+    """Formats arguments or a result as indented JSON, and truncates a very long text."""
     return cut(json_text(value, pretty=True), _MAX_VALUE)
 
 

@@ -1,4 +1,4 @@
-"""Sends a signal to a task. The page that asks for confirmation has the field for its value."""
+"""Sends the signal that a user has entered on the confirmation page to a waiting task."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from chronosd.web.console.forms import Form
 
 
 def send(inspector: Inspector, form: Form) -> None:
-    """Sends the value of a form, if its task still sleeps in the form's wait. Raises ChronosError."""
+    """Sends the form's JSON value as a signal. Raises ChronosError if the task is no longer in that wait."""
     queue, task_id = form.get("queue"), form.get("task")
     value = form.json("value")
     if form.get("version") and inspector.task_versions(queue, [task_id]) != [form.get("version")]:

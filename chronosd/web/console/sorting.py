@@ -10,7 +10,10 @@ from urllib.parse import urlencode
 Sortable = TypeVar("Sortable")
 
 Columns = Mapping[str, tuple[str, Callable[[Sortable], float]]]
-"""The numeric columns by their name in the URL: the heading, and the value of a row."""
+"""A table's numeric columns, keyed by their name in the URL.
+
+Each value is the column's heading, and a function that returns a row's number.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,16 +22,16 @@ class Table(Generic[Sortable]):
 
     rows: list[Sortable]
     headings: dict[str, str]
-    """Of the numeric columns, by name."""
+    """The headings of the numeric columns, keyed by the column's name in the URL."""
     sort: str
-    """A numeric column, with the highest value first; or ``name``."""
+    """The sort column: ``name``, or the name of a numeric column, which sorts in descending order."""
     filter: str
     hours: str
     at: str = ""
-    """The time of the deployment that a column compares."""
+    """The query parameter ``at``: the time of the deployment that the page Kinds compares with."""
 
     def link(self, **changes: str) -> str:
-        """The query of the same page with other parameters."""
+        """Returns the query string of the current page, with some parameters changed."""
         query = {"hours": self.hours, "at": self.at, "sort": self.sort, "filter": self.filter, **changes}
         return f"?{urlencode({name: value for name, value in query.items() if value})}"
 

@@ -45,7 +45,7 @@ _LIMIT_S = 2.0
 _THREADS = 4
 
 _BUSY_SHARE = 0.1
-"""A value that takes long to read is read less often: reading takes at most this share of the time."""
+"""The largest fraction of time that may be spent reading a cached value. Slow values are read less often."""
 
 _EXAMINE_S = 30.0
 _DEAD_LETTERS_S = 5.0
@@ -57,12 +57,15 @@ _DAEMONS_S = 2.0
 _KINDS_S = 5.0
 _BACKLOG_S = 10.0
 _HISTORY_S = 2.5
-"""Daemons add to the history every 5 s."""
+"""How long the charts' data is cached. Daemons add to it every 5 s."""
 _STALE_S = 10.0
-"""A value that has been due for so long had no viewer, and a page must not show it as current."""
+"""How overdue a cached value may be before a page waits for a fresh one.
+
+A value becomes this overdue only while no page requests it, and must not then be shown as current.
+"""
 
 SPANS = {"1": 3600, "3": 3 * 3600, "24": 86_400, "168": 7 * 86_400}
-"""How far back charts can go: seconds by the hours in the URL."""
+"""The periods that charts can show, in seconds, keyed by the query parameter ``hours``."""
 
 
 def hours_in(query: Mapping[str, str]) -> str:
@@ -71,7 +74,9 @@ def hours_in(query: Mapping[str, str]) -> str:
 
 
 class Asker:
-    """Runs calls of an `Inspector`: those of pages four at a time, long ones one after the other.
+    """Runs blocking calls of an `Inspector` in threads.
+
+    Four threads serve the calls that pages wait for, and one more runs long calls one after another.
 
     Args:
         inspector: its timeout limits each round trip, so that a thread is not blocked for ever.
@@ -83,9 +88,9 @@ class Asker:
         self._background = ThreadPoolExecutor(1, "background")
 
     async def __call__(self, call: Callable[[Inspector], T]) -> T:
-        """The result of a call that a page waits for.
+        """Runs a call that a page waits for, and returns its result.
 
-        Raises BrokerUnavailable if it takes longer than 2 s, and what the call raises.
+        Raises BrokerUnavailable if it takes longer than 2 s, and whatever the call raises.
         """
         loop = asyncio.get_running_loop()
         try:
@@ -94,7 +99,7 @@ class Asker:
             raise BrokerUnavailable(f"Redis did not respond within {span(_LIMIT_S)}") from None
 
     async def in_background(self, call: Callable[[Inspector], T]) -> T:
-        """The result of a call that may take long. Raises what the call raises."""
+        """Runs a slow call in the background thread, without a time limit, and returns its result."""
         return await asyncio.get_running_loop().run_in_executor(self._background, call, self.inspector)
 
 
@@ -108,18 +113,18 @@ def _inspector_of(spec: ConsoleSpec) -> Inspector:
         timeout=_LIMIT_S,
         on_dead_letter=config.on_dead_letter,
     )
-    # a page needs its time to show the other nodes' queues
+    # do not wait for a stalled cluster node, or the page would time out instead of showing the other nodes
     inspector.core.sender.runner.waits_for_stalled_node = False
     return inspector.as_user("", "console").with_queues(config.all_queues)
 
 
 class Recent(Generic[T]):
-    """A value that is read again when a page asks for it and it is older than ``every_s``.
+    """A cached value, which is read again when a page asks for it and it is older than ``every_s``.
 
     Args:
-        read: reads it, given the previous value.
-        max_wait_s: how long a page waits for the first value, and for a new one after `outdate` or after a
-            time without viewers. Otherwise it gets the previous value at once.
+        read: reads the value, given the previous value.
+        max_wait_s: how long `get` waits for the first value, and for a new value after `outdate` or after a
+            time without viewers. Otherwise `get` returns the previous value at once.
     """
 
     def __init__(
@@ -144,7 +149,7 @@ class Recent(Generic[T]):
         self._due_at = 0.0
 
     async def get(self) -> T | None:
-        """The value; None if there is none yet."""
+        """Returns the value, or None if there is none yet. Starts a new read if one is due."""
         until = time.monotonic() + self._max_wait_s
         if self._task is None and 0 < self._due_at < time.monotonic() - _STALE_S:
             self.outdate()
@@ -201,7 +206,7 @@ class Sources:
         self.listed_kinds = list(spec.config.http.enqueue) if spec.config.http else []
         """The kinds that the role operate may enqueue."""
         self._ahead_s = 0.0
-        """The server's clock, less that of this host."""
+        """How many seconds the Redis server's clock is ahead of this host's."""
         self.ask = Asker(_inspector_of(spec))
         self.queues: Recent[tuple[QueueStats, ...]] = Recent(
             self._read_queues, every_s=_QUEUES_S, max_wait_s=_LIMIT_S
@@ -225,15 +230,15 @@ class Sources:
         )
         self._backlogs: dict[str, Recent[Backlog]] = {}
         self.last_records: Searches = {}
-        """The searches for the last tasks on the page Schedules, which its next request continues."""
+        """The state of the history searches of the page Schedules, which its next request continues."""
         self.jobs = Jobs(self.ask.inspector, self.outdate)
 
     def now(self) -> float:
-        """Unix seconds by the server's clock, as all times in Redis are."""
+        """Returns the current unix time by the Redis server's clock, which all stored times use."""
         return time.time() + self._ahead_s
 
     def outdate(self) -> None:
-        """Marks all values as outdated, because a user has changed something."""
+        """Marks the cached values that a user's action can change as outdated."""
         values: tuple[Recent[Any], ...] = (
             self.queues,
             self.daemons,
@@ -259,7 +264,10 @@ class Sources:
         return stats
 
     async def backlog(self, stats: QueueStats) -> Backlog | None:
-        """Both ends of a queue; None if it is not behind, or they have not been read."""
+        """Returns a queue's backlog: samples of its oldest and newest tasks, and their arrival rate.
+
+        Returns None if the queue is not behind, or if the backlog has not been read yet.
+        """
         if (stats.oldest_pending_s or 0.0) < BEHIND_S:
             self._backlogs.pop(stats.queue, None)
             return None
@@ -269,7 +277,7 @@ class Sources:
         return await self._backlogs[stats.queue].get()
 
     async def common(self) -> dict[str, Any]:
-        """What the head and the foot of each page show."""
+        """Returns the template data for the header and footer of every page."""
         stats = await self.queues.get() or ()
         return {
             "nav": {
@@ -338,5 +346,5 @@ class Sources:
     def _name_entries(self, entries: Iterable[Entry]) -> Mapping[Entry, tuple[str, str]]:
         try:
             return self.ask.inspector.name_entries(entries)
-        except BrokerError:  # the problems of a daemon matter most while Redis is away
+        except BrokerError:  # a daemon's problems must still be shown while Redis is unreachable
             return {}

@@ -1,6 +1,6 @@
-"""The tasks of all queues that sleep, or wait for a subtask or a signal.
+"""The page Waiting: the tasks of all queues that sleep, or wait for a subtask or a signal.
 
-They share the retry set with failed tasks, so they are searched for, as in ``find``.
+They share the set ``retry`` with failed tasks, so the page has to search for them, as ``find`` does.
 """
 
 from __future__ import annotations
@@ -19,5 +19,5 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     """A page of waiting tasks, by queue."""
     found = await search_queues(sources, request.query_params, [State.RETRY], sleeping=True)
     sleeping_tasks = await sources.ask(lambda inspector: sleeping_tasks_among(inspector, found["tasks"]))
-    # ``q`` fills the field at the top
+    # clear `q`, which would otherwise fill the search field in the header
     return {**found, "text": found["q"], "q": "", "sleeping_tasks": sleeping_tasks}
