@@ -30,12 +30,12 @@ _log = logging.getLogger("chronosd.worker")
 
 
 class AttemptOptions(NamedTuple):
-    """What a recording client adds to an attempt."""
+    """The options with which a recording client runs an attempt."""
 
     on_error: Callable[[BaseException], None] = lambda _: None
-    """Is given the exception that ends the attempt."""
+    """Called with the exception that ends the attempt."""
     needs_result: bool = True
-    """False if the result is neither kept nor passed on: it need not be JSON then."""
+    """False if the result is neither kept nor passed on, in which case it need not be valid as JSON."""
 
 
 _DEFAULTS = AttemptOptions()
@@ -44,10 +44,11 @@ _DEFAULTS = AttemptOptions()
 def attempt(
     handler: Handler, payload: bytes, task: Task[Any], options: AttemptOptions = _DEFAULTS
 ) -> Outcome:
-    """Runs ``handler`` for a task with the arguments ``payload``, and returns the outcome.
+    """Runs ``handler`` for a task with the encoded arguments ``payload``, and returns the outcome.
 
-    A sync handler runs in the calling thread, because a database transaction of the test belongs to it. An
-    async one runs in a new event loop, in another thread if this one is running a loop.
+    A sync handler runs in the calling thread, because the test's database transaction belongs to that thread.
+    An async handler runs in a new event loop, which gets its own thread if the caller is already running a
+    loop.
     """
     if handler.is_async:
         return _blocking(handler, payload, task, options)
@@ -64,7 +65,7 @@ def attempt(
 async def attempt_async(
     handler: Handler, payload: bytes, task: Task[Any], options: AttemptOptions = _DEFAULTS
 ) -> Outcome:
-    """`attempt` in the current event loop; a sync handler runs in a thread."""
+    """Like `attempt`, but in the current event loop. A sync handler runs in a thread."""
     if not handler.is_async:
         return await in_thread(attempt, handler, payload, task, options)
     try:
@@ -89,7 +90,7 @@ async def attempt_async(
 
 
 async def in_thread(func: Callable[..., Outcome], *args: Any) -> Outcome:
-    """Makes a blocking attempt outside the event loop."""
+    """Runs ``func``, which makes a blocking attempt, in a thread outside the event loop."""
     if _uses_django():
         from asgiref.sync import sync_to_async
 
@@ -121,23 +122,27 @@ def _max_payload(task: Task[Any]) -> int:
 def _clients_of(task: Task[Any]) -> ClientPair | None:
     try:
         return ClientPair.of(task.client)
-    except TypeError:  # a test's own stand-in
+    except TypeError:  # the test passed its own fake client
         return None
 
 
 def _uses_django() -> bool:
-    """Whether this process uses Django's models.
+    """Whether this process uses Django's models, so that attempts must switch threads through asgiref.
 
-    A Django test runs in a transaction, which belongs to the connection of the test's thread. Only asgiref,
-    which Django uses between sync and async code, brings queries there. On another connection the database is
-    locked, or the rows of the test are missing.
+    A Django test runs in a transaction on the database connection of the test's thread. Only asgiref,
+    Django's bridge between sync and async code, runs queries in that thread. On another connection, the
+    database would be locked or the test's rows would be missing.
     """
     return "django.db" in sys.modules
 
 
 @contextmanager
 def _running(handler: Handler, payload: bytes, task: Task[Any]) -> Iterator[Steps]:
-    """Does what a worker does around the call. An inline attempt may run within another one."""
+    """Prepares a task as a worker does before it calls the handler, and yields the task's steps.
+
+    Validates the arguments and makes the task current. Restores the previous task afterwards, because inline
+    attempts can be nested.
+    """
     outer_task, outer_clients = running_task.set(task), test_clients.set(_clients_of(task))
     try:
         task.args = handler.validate(payload)

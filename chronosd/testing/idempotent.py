@@ -15,7 +15,7 @@ from chronosd.testing.clients import AsyncRecordingClient, RecordingClient
 from chronosd.values.payload import encode_args, stable_part
 
 Attempt = Callable[[Steps, RecordingClient | AsyncRecordingClient], Outcome]
-"""Makes one attempt with these steps and this client."""
+"""A function that makes one attempt with the given steps and client, and returns its outcome."""
 
 
 class _Killed(BaseException):
@@ -24,14 +24,14 @@ class _Killed(BaseException):
 
 @dataclass
 class _Life:
-    """All attempts at one task, and what they did."""
+    """One task's attempts, from its start to its end, and what they did. Also the store of its steps."""
 
     client: RecordingClient | AsyncRecordingClient
     kill_after: int = -1
-    """How many steps are stored before the first attempt is interrupted; -1 for none."""
+    """The number of stored steps after which the task is interrupted, or -1 for no interruption."""
     fields: dict[str, bytes] = field(default_factory=dict)
     calls: dict[str, list[str]] = field(default_factory=dict)
-    """The arguments of each call, by step."""
+    """The formatted arguments of each call of a step's function, keyed by the step's name."""
     stored: list[str] = field(default_factory=list)
     """The names of the steps in the order in which they were stored."""
     is_lost: bool = False
@@ -42,7 +42,7 @@ class _Life:
     def store_from_thread(self, name: str, value: bytes) -> None:
         """See `chronosd.handlers.durable.ledger.Store`."""
         self.fields[name] = value
-        if name == Field.STEPS:  # it only sends the notes that precede a step
+        if name == Field.STEPS:  # no step: this write only flushes the notes that precede one
             return
         self.stored.append(name.partition(" ")[2] if is_error_field(name) else name.removeprefix(Field.STEP))
         if len(self.stored) == self.kill_after:
@@ -61,7 +61,10 @@ class _Life:
         """See `chronosd.handlers.durable.ledger.Store`. These attempts are never cancelled."""
 
     def run(self, attempt: Attempt) -> Outcome:
-        """Makes attempts until one is neither interrupted nor sleeps."""
+        """Makes attempts until one ends without an interruption or a sleep, and returns its outcome.
+
+        Raises ValueError if the handler waits for a signal or subtask whose result was not supplied.
+        """
         while True:
             killed_before, self.stopped_by = self._is_killed, ""
             outcome = attempt(_WatchedSteps(self), self.client)
@@ -79,12 +82,12 @@ class _Life:
 
     @property
     def enqueued(self) -> Counter[str]:
-        """How often each task was enqueued."""
+        """How often each task was enqueued, keyed by its kind and arguments."""
         return Counter(f"{record.kind} {_shown(record.args)}" for record in self.client.enqueued)
 
 
 class _WatchedSteps(Steps):
-    """Notes each call of a step's function."""
+    """A task's `Steps`, extended to record the arguments of each call of a step's function."""
 
     def __init__(self, life: _Life) -> None:
         super().__init__(life.fields, life)
@@ -102,7 +105,10 @@ def compare(
     new_client: Callable[[], RecordingClient | AsyncRecordingClient],
     stored: Mapping[str, bytes],
 ) -> None:
-    """See `chronosd.testing.assert_idempotent`."""
+    """Implements `chronosd.testing.assert_idempotent`: compares interrupted runs with an undisturbed run.
+
+    ``stored`` has the task's initial step fields, with which every run begins.
+    """
     whole = _Life(new_client(), fields={**stored})
     outcome = whole.run(attempt)
     for count, name in enumerate(whole.stored, 1):
@@ -137,9 +143,9 @@ def _listed(calls: list[str]) -> str:
 
 
 def _shown(value: Any) -> str:
-    """A value as JSON, without its encrypted fields.
+    """Formats a value for comparison between runs: as JSON, without its encrypted fields.
 
-    Of a value that has no JSON it shows only the type, since it may be made anew for each attempt.
+    A value that cannot be encoded is shown only by its type, because each attempt may create a new object.
     """
     try:
         return stable_part(value, encode_args(value), encode_args(value)).decode()

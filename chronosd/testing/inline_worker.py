@@ -1,8 +1,8 @@
-"""Runs the tasks of a recording client in the application of a chronos.yaml, as its worker would.
+"""Runs a recording client's tasks in the application that a chronos.yaml configures, as a worker would.
 
-Like a worker it has one event loop, for the lifespan and all async handlers, and begins each attempt with a
-copy of its own context, not that of the caller. Unlike a worker it runs sync handlers in the calling thread,
-which has the database transaction of the test.
+As in a worker, the lifespan and all async handlers share one event loop, and attempts do not inherit the
+caller's context variables. Unlike in a worker, sync handlers run in the calling thread, which holds the
+test's database transaction.
 """
 
 from __future__ import annotations
@@ -32,11 +32,17 @@ from chronosd.worker.execution import flask_context
 from chronosd.worker.execution.isolation import context_factory
 
 _registries: dict[tuple[Path, str], Registry] = {}
-"""By path and text of the file. ``setup`` runs once in a process, however many tests make a client."""
+"""The loaded applications, keyed by the configuration's path and text.
+
+This cache makes ``setup`` run once per process, however many tests create a client.
+"""
 
 
 class InlineWorker:
-    """Loads the application and enters its lifespan. Raises what `load` and the lifespan raise."""
+    """Runs attempts in the test's process, with a configuration's handlers, middleware and lifespan.
+
+    The constructor loads the application and enters its lifespan, and raises their errors.
+    """
 
     def __init__(self, config: Config) -> None:
         self.config = config
@@ -48,7 +54,10 @@ class InlineWorker:
             self._new_context = self._running_loop().new_context
 
     def handler(self, kind: str) -> Handler:
-        """Raises LookupError if a worker would not have it, even if the test has imported it."""
+        """Returns the handler of a kind.
+
+        Raises LookupError if a worker would not load that handler, even if the test has imported it.
+        """
         handlers = self._registry.handlers
         if kind not in handlers:
             hint = did_you_mean(kind, handlers) + "; list its module under handlers"
@@ -78,7 +87,7 @@ class InlineWorker:
             return self._loop
 
     def close(self) -> None:
-        """Exits the lifespan, and raises what that raises."""
+        """Exits the lifespan and stops the event loop. Raises any exception of the lifespan."""
         with self._lock:
             loop, self._loop = self._loop, None
         if loop is not None:
@@ -97,7 +106,10 @@ def _load_once(config: Config) -> Registry:
 
 
 class _LoopThread:
-    """An event loop within the lifespan, in a thread of its own: a test may have no loop, or block it."""
+    """A thread whose event loop runs the application's lifespan and the async handlers.
+
+    The test's own thread is not used, because it may have no event loop, or may block its loop.
+    """
 
     def __init__(self, lifespan: Lifespan | None) -> None:
         self.state: Any = None
@@ -130,7 +142,11 @@ class _LoopThread:
 
     @contextmanager
     def attempting(self) -> Iterator[None]:
-        """Surrounds an attempt. One that an async handler starts with a sync ``enqueue`` blocks this loop."""
+        """A context manager for each attempt, which tracks whether the attempt blocks this event loop.
+
+        The loop is blocked if an async handler calls a sync ``enqueue``, because the new task then runs
+        inline in the loop's thread. While the loop is not blocked, asgiref is made to use it.
+        """
         is_blocking = threading.current_thread() is self._thread
         self._blocking_calls += is_blocking
         try:
@@ -140,7 +156,7 @@ class _LoopThread:
             self._blocking_calls -= is_blocking
 
     async def call(self, handler: Handler, task: Task[Any]) -> Any:
-        """Awaits an async handler in this loop; in the current one while this loop is blocked."""
+        """Runs an async handler in this event loop, or in the caller's loop while this loop is blocked."""
         call = _call_async(handler, task)
         if self._blocking_calls or asyncio.get_running_loop() is self._loop:
             value, error = await call
@@ -153,9 +169,9 @@ class _LoopThread:
 
 @contextmanager
 def _as_loop_of_asgiref(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """Makes ``async_to_sync`` use this loop, as within ``sync_to_async``.
+    """Makes ``async_to_sync`` use ``loop`` during the block, as it would within ``sync_to_async``.
 
-    Django's queries find their way back to the thread of the test only from a loop that asgiref has entered.
+    Django's async queries run in the test's thread only if asgiref itself has entered their event loop.
     """
     asgiref = sys.modules.get("asgiref.sync")
     of_thread = {} if asgiref is None else vars(asgiref.SyncToAsync.threadlocal)

@@ -18,7 +18,7 @@ from chronosd.task import FINAL_SETS, State, task_uuid
 
 @dataclass(slots=True)
 class Recorded:
-    """A task that was enqueued."""
+    """A task that was enqueued with a recording client."""
 
     id: str
     kind: str
@@ -31,7 +31,7 @@ class Recorded:
     """PENDING, or SCHEDULED if it was given a delay or a time."""
     max_retry: int
     retention: int
-    """Seconds; 0 if the task is not kept."""
+    """How many seconds the task is kept after its success; 0 if it is not kept."""
     delay: str | float | timedelta | None
     at: datetime | float | None
     discard: bool
@@ -41,34 +41,41 @@ class Recorded:
     """The outcome of its attempt if the client runs tasks inline, else None."""
     headers: Mapping[str, str] = field(default_factory=dict)
     key: str | None = None
-    """As it is stored: for a function, its result."""
+    """The task's fairness key. If the option ``key`` is a function, this is the function's result."""
     priority: int = 0
     expires: str | float | timedelta | datetime | None = None
     debounce: str | float | timedelta | None = None
-    """Debounced calls are merged as in Redis: until it is run, one task has the last call's arguments."""
+    """The option ``debounce``.
+
+    As in Redis, debounced calls merge into one task until it runs, and that task has the last call's
+    arguments.
+    """
     calls: int = 1
-    """How many calls were merged into it."""
+    """How many debounced calls were merged into the task."""
     exception: BaseException | None = field(default=None, compare=False, repr=False)
-    """What its attempt raised."""
+    """The exception that its attempt raised, if any."""
     progress: Progress = field(default_factory=Progress, compare=False, repr=False)
     """The last progress that its attempt reported."""
     signals: dict[str, Any] = field(default_factory=dict, compare=False, repr=False)
-    """The values that ``signal`` has sent to it, by name; appended values as ``NAME #2`` and so on."""
+    """The values that ``signal`` has sent to the task, keyed by name.
+
+    The keys of further appended values are ``NAME #2`` and so on.
+    """
     timeout: float | None = None
-    """The time limit of the call, in seconds. It is not enforced."""
+    """The option ``timeout``, in seconds. It is not enforced."""
     reuse_id: bool = True
     _started_at: float | None = field(default=None, init=False, compare=False, repr=False)
     _normal_lock: str = field(default="", init=False, compare=False, repr=False)
     _is_running: bool = field(default=False, init=False, compare=False, repr=False)
     _ended_by: str = field(default="", init=False, compare=False, repr=False)
-    """`CANCELLED` or `EXPIRED` if that rules out a further attempt."""
+    """`CANCELLED` or `EXPIRED` if the task will not run again for that reason, else empty."""
     _attempts: int = field(default=0, init=False, compare=False, repr=False)
     _fields: dict[str, bytes] = field(default_factory=dict, init=False, compare=False, repr=False)
-    """Its steps and signals, as in the task's hash."""
+    """The task's steps and signals, with the same field names as in its Redis hash."""
 
     @property
     def uuid(self) -> UUID:
-        """The id for a column of UUIDs: see `chronosd.task_uuid`."""
+        """The task's id as a UUID, for a database column of that type. See `chronosd.task_uuid`."""
         return task_uuid(self.id)
 
 
@@ -91,13 +98,14 @@ class RecordedStore:
         self._record.progress = Progress.of(self._record._fields.get(Field.PROGRESS))
 
     def continue_as_clean_up(self) -> None:
-        """An inline attempt is never stopped."""
+        """Does nothing, because an inline attempt is never stopped."""
 
 
 def state_of(record: Recorded) -> State | None:
-    """The state that a task would have in Redis; None if it would not be kept. All answers derive from it.
+    """Returns the state that a recorded task would have in Redis, or None if it would have been deleted.
 
-    An exception is final here, as if the task had no retries. Only `RetryIn` and a sleep leave it waiting.
+    A failure is final here, as if the task had no retries. Only `RetryIn`, a sleep or another wait leaves a
+    task in the state ``retry``.
     """
     if record._is_running:
         return State.ACTIVE
@@ -136,7 +144,10 @@ def expires_within(record: Recorded, delay_s: float) -> bool:
 
 
 def error_of(record: Recorded) -> BaseException | None:
-    """The error of a task that has failed. Sleeping and `RetryIn` are no failures."""
+    """Returns the exception to raise for a failed task, else None.
+
+    Sleeping and `RetryIn` are not failures.
+    """
     if not isinstance(record.outcome, Failed | Rejected | Unsupported):
         return None
     text = record.outcome.error

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 def without_requests(result: T) -> Generator[Any, Any, T]:
-    """A procedure that has its result at once."""
+    """Returns a procedure that sends no Redis commands and returns ``result``."""
     yield from ()
     return result
 
@@ -38,8 +38,8 @@ class RecordedWaits(Waits):
     """Stores signals with recorded tasks, and collects the tasks that are woken for another inline attempt.
 
     Args:
-        find: returns the task with an id, in a queue or in any. Raises TaskNotFound.
-        key_limits: those of a queue, if the client has a configuration.
+        find: returns the task with an id, in a queue or in any queue. Raises TaskNotFound.
+        key_limits: returns a queue's limits per key, or None if the client has no configuration for it.
     """
 
     def __init__(
@@ -51,20 +51,21 @@ class RecordedWaits(Waits):
         self._workflows, self._find, self._key_limits = workflows, find, key_limits
         self._woken: list[Recorded] = []
         self._ended_at: dict[str, float] = {}
-        """By the id of a child, when one of its tasks last ended."""
+        """When a task of each child last ended, keyed by the child's workflow id."""
         self._last_event_at = 0.0
 
     def take_woken(self) -> list[Recorded]:
-        """The tasks that were woken since the last call."""
+        """Returns the tasks that were woken since the last call, and forgets them."""
         woken, self._woken = self._woken, []
         return woken
 
     def run_soon(self, records: Sequence[Recorded]) -> None:
-        """Has tasks run together with those that were woken."""
+        """Adds tasks to the woken tasks, so that they run inline next."""
         self._woken += records
 
     def put_to_sleep(self, record: Recorded, outcome: Sleeping) -> None:
-        """Stores the waits with which an attempt has ended. An empty value deletes its field."""
+        """Stores the waits with which an attempt has ended, and wakes the task if one is already over."""
+        # an empty value deletes its field
         for field, value in {Field.AWAITS: b"", Field.AWAITS_ANY: b"", **outcome.fields}.items():
             if value:
                 record._fields[field] = value
@@ -91,13 +92,13 @@ class RecordedWaits(Waits):
         return True
 
     def note_end(self, task_id: str) -> None:
-        """A task has ended, and perhaps with it the child of another task."""
+        """Records that a task has ended. If that ends a child workflow, wakes the waiting parent."""
         if self._workflows.parent_of(task_id):
             self._ended_at[workflow_id(task_id)] = self._time_of_event()
             self._wake_parent(task_id)
 
     def _time_of_event(self) -> float:
-        """Later than that of the previous event, even if a test has frozen the clock."""
+        """Returns the current time, made later than the previous event's even if a test froze the clock."""
         self._last_event_at = max(time.time(), math.nextafter(self._last_event_at, math.inf))
         return self._last_event_at
 
