@@ -12,19 +12,22 @@ print. The engine never imports this package.
     search           selects tasks by conditions or by a snapshot
     escaped_forms    the escaped forms of a text that is searched for
     bulk             counts, runs or deletes tasks of a queue
-    selection        does the same across queues
+    selection        counts, runs or deletes tasks across queues
     reasons          groups dead letters by their errors
-    retries          does the same for the tasks that will be retried
+    retries          groups the tasks that will be retried by their errors
     waiting          explains why tasks wait
+    backlog          estimates which kinds a backlog consists of, and when it will be done
     sleeping_tasks   says what a sleeping task waits for, and since when
     senders          recognizes the tasks that only send a Celery message
     ended            searches the records of ended tasks, which the key `history` keeps
+    last_records     finds the last of those records for given tasks, such as a schedule's
     history          reads the counts for the console's charts, including the current minute
     deployments      compares those counts before and after a start or reload
     timeline         lists the steps, subtasks and waits of a task in their order
     signals          sends a value to one wait, and tells whether the task has rejected it
     enqueue          enqueues a task of a kind that ``http.enqueue`` lists, once for each request
       argument_check compares a task's arguments with the parameters of the running handlers
+    copies           decides which tasks an operator may copy, and deletes the original of a copy
     group_status     shows which members of a group have failed
     workflows        outlines a chain or group, and explains what blocks it
     hosts            lists the daemons of all hosts, and sends them orders

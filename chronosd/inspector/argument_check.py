@@ -1,8 +1,8 @@
 """Compares the arguments of an operator's task with the parameters of the running handlers.
 
-It uses the names that workers publish in Redis, which only ``@handler`` functions have. The client has
-already read their newest version. That version may be outdated, or differ between daemons, so a mismatch
-counts only if it holds for every running daemon with that kind.
+Workers publish the parameters' names in Redis, but only for ``@handler`` functions. The client has already
+read the newest version of them. That version may be outdated, or differ between daemons, so a mismatch counts
+only if it holds for every running daemon with that kind.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class ArgumentCheck:
         self._newest = core.drafter.catalog.published(kind)
 
     def problem(self, args: Any) -> str:
-        """Why no running handler accepts these decoded arguments; empty if that is not certain."""
+        """Returns why no running handler accepts these decoded arguments; empty if some handler might."""
         given = args if isinstance(args, dict) else {}
         if not _mismatch(self._newest, given):
             return ""
@@ -65,5 +65,8 @@ def _mismatch(kind: PublishedKind, given: dict[str, Any]) -> str:
 
 
 def _is_dead_letter(given: dict[str, Any]) -> bool:
-    """A worker recognises a dead letter by its keys, and drops those that the function does not take."""
+    """Whether arguments have the keys of a dead letter, as a handler of dead letters receives it.
+
+    A worker drops those keys of a dead letter that the function does not take, so they are no mismatch.
+    """
     return letter_without(json.dumps(dict.fromkeys(given)).encode(), ()) is not None

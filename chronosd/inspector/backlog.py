@@ -1,8 +1,8 @@
-"""What a queue's backlog consists of, and when it will be done.
+"""Estimates which kinds a queue's backlog consists of, and when it will be done.
 
 Only the two ends of the queue are read, so the cost does not depend on its length. Arrivals need no counter:
 in a queue that is a minute behind, the last minute's arrivals are still pending, and their entries' ids are
-times. A wrong outlook is worse than none, so a rate that is in doubt is None.
+timestamps. A wrong outlook is worse than none, so a rate that is in doubt is None.
 """
 
 from __future__ import annotations
@@ -26,26 +26,29 @@ from chronosd.task import State
 BEHIND_S = MINUTE_S
 """A queue has a backlog once its oldest pending task has waited this long."""
 SAMPLE = 200
-"""How many tasks are read at each end."""
+"""How many tasks are read at each end of a queue."""
 
 _MINUTES = 5
 """How many of the latest minutes are examined for the rate at which attempts end."""
 _MIN_ENDS = 20
-"""Slow tasks may end none in a minute, although their queue shrinks."""
+"""The fewest ended attempts from which a rate is computed.
+
+A queue of slow tasks may shrink although no attempt ends in some minutes.
+"""
 _STEADY_MINUTES = 2
 _MAX_DRIFT = 0.25
-"""The rate is steady if that many of the latest minutes differ from the median by at most this share."""
+"""The share of the median by which the latest `_STEADY_MINUTES` may differ in a steady rate."""
 _MIN_SPAN_S = 1.0
-"""Arrivals are not extrapolated from a shorter time."""
+"""The shortest time from which the rate of arrivals is extrapolated."""
 _MIN_BATCH = 20
-"""Chance may explain fewer additional arrivals in a minute."""
+"""The fewest additional arrivals in one minute that count as a batch, and not as chance."""
 _LEVEL = 0.1
-"""A queue neither shrinks nor grows if its arrivals are within this share of its ends."""
+"""A queue is level if its rates of arrivals and of ended attempts differ by at most this share."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The kinds of some pending tasks."""
+    """The number of tasks of each kind in a sample of a queue's pending tasks."""
 
     name: Literal["oldest", "newest", "all"]
     kinds: Counter[str]
@@ -53,10 +56,10 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Backlog:
-    """Both ends of a queue."""
+    """The kinds at both ends of a queue's backlog, and the rate at which tasks arrive."""
 
     samples: tuple[Sample, ...]
-    """The oldest and the newest tasks; or all tasks, if the ends meet."""
+    """Samples of the oldest and the newest tasks; or one sample of all tasks, if the queue is short."""
     arrivals: float | None
     """How many tasks become pending per minute; None if that is unknown."""
 
@@ -69,7 +72,7 @@ class Outlook:
     ends: float
     arrivals: float
     empty_in_s: int | None = None
-    """Rounded; None unless it shrinks."""
+    """The rounded time until the backlog is gone; None unless it shrinks."""
 
 
 def read_backlog(queue: QueueKeys) -> Operation[Backlog]:
@@ -118,7 +121,7 @@ def _kinds(tasks: Iterable[ListedTask]) -> Counter[str]:
 
 
 def arrival_rate(ages_s: Sequence[float]) -> float | None:
-    """Arrivals per minute, from the ages of the newest pending tasks, the youngest first.
+    """Returns the arrivals per minute, from the ages of the newest pending tasks, the youngest first.
 
     If the whole sample is younger than a minute, the rate is extrapolated. That requires an even flow: for a
     batch, the result is None.
@@ -132,7 +135,10 @@ def arrival_rate(ages_s: Sequence[float]) -> float | None:
 
 
 def outlook(stats: QueueStats, arrivals: float | None, history: LiveHistory, now: float) -> Outlook | None:
-    """How a queue's backlog develops; None if that cannot be known. ``now`` is the server's clock."""
+    """Returns how a queue's backlog develops; None if that cannot be known.
+
+    ``now`` is the time by the server's clock.
+    """
     ends = _end_rate(history, stats.queue, now - (stats.oldest_pending_s or 0.0))
     if stats.paused or ends is None or arrivals is None:
         return None
@@ -150,11 +156,12 @@ def outlook(stats: QueueStats, arrivals: float | None, history: LiveHistory, now
 
 
 def _end_rate(history: LiveHistory, queue: str, behind_since: float) -> int | None:
-    """The median of the attempts that have ended in each of the latest whole minutes.
+    """Returns how many attempts of a queue end per minute; None if the rate is unknown or unsteady.
 
-    Minutes with a start or a reload would understate the rate. So would minutes before the backlog, in which
-    workers may have been idle: the last of those serves only to confirm a single later minute.
+    The rate is the median of the latest whole minutes.
     """
+    # Minutes with a start or a reload would understate the rate. So would minutes before the backlog, in
+    # which workers may have been idle: the last of those serves only to confirm a single later minute.
     usable = [
         point
         for point in history.complete[-_MINUTES:]

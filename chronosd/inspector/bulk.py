@@ -33,16 +33,22 @@ PAGE: Final = 200
 """The most tasks of one page."""
 
 WAITING: tuple[State, ...] = (State.PENDING, *WAITING_SETS)
-"""The states that a purge deletes by default: tasks that have not run to their end."""
+"""The states that a purge deletes by default: those of unfinished tasks that are not active."""
 
 RUNNABLE: tuple[State, ...] = (State.RETRY, State.ARCHIVED)
-"""The states of failed tasks. In this order, a dead letter that fails again is not also run as a retry."""
+"""The states whose tasks a bulk action can run.
+
+Retries come first, so that a dead letter that is run and fails again is not run once more as a retry.
+"""
 
 _WORKFLOWS_S = 1.0
-"""Time limit for reading messages only to find tasks of chains and groups."""
+"""The time limit for reading messages only to count the tasks of chains and groups."""
 
 _PACE_S = 0.1
-"""With a rate, a page has as many tasks as may run in this time, and a pause has empty pages in between."""
+"""The interval between the pages of a rate-limited run.
+
+A page has as many tasks as the rate allows in this time, and longer pauses yield empty pages.
+"""
 
 
 @dataclass(slots=True)
@@ -50,35 +56,38 @@ class Page:
     """What happened to the tasks of one page."""
 
     seen: int = 0
-    """How many were read."""
+    """How many tasks were read."""
     moved: list[ListedTask] = field(default_factory=list)
-    """Those that were run or deleted; in a dry run, those that would be run."""
+    """The tasks that were run or deleted; in a dry run, the tasks that would be run."""
     refused: list[tuple[ListedTask, Holder]] = field(default_factory=list)
-    """Not run, because another task holds their unique lock."""
+    """The tasks that were not run, each with the other task that holds its unique lock."""
     next: str = ""
     """Where the next page begins; empty at the end."""
     left_out: list[ListedTask] = field(default_factory=list)
     """Matching dead letters that were not run, because each has a ``decision``."""
     cleaned: list[ListedTask] = field(default_factory=list)
-    """Included decisions that were not run: they have cleaned up, and can only run from their start."""
+    """Dead letters with a ``decision`` that were included, but not run.
+
+    They have run their clean-up steps, so they can only run again from their start.
+    """
 
 
 @dataclass(slots=True)
 class Moves:
-    """What happened to many tasks."""
+    """The totals of a bulk action that runs or deletes tasks."""
 
     seen: int = 0
-    """How many were read."""
+    """How many tasks were read."""
     moved: int = 0
-    """How many were run or deleted; in a dry run, how many would be run."""
+    """How many tasks were run or deleted; in a dry run, how many would be run."""
     refused: int = 0
-    """How many were not run, because another task holds their unique lock."""
+    """How many tasks were not run, because another task holds their unique lock."""
     states: dict[str, int] = field(default_factory=dict)
-    """By state: how many were deleted."""
+    """How many tasks were deleted, keyed by their state."""
     left_out: int = 0
-    """How many matching dead letters were not run, because they are decisions."""
+    """How many matching dead letters were not run, because each has a ``decision``."""
     cleaned: int = 0
-    """How many included decisions were not run: see `Page.cleaned`."""
+    """How many dead letters with a ``decision`` were included, but not run: see `Page.cleaned`."""
 
     def add(self, page: Page) -> None:
         self.seen += page.seen
@@ -92,31 +101,38 @@ class Moves:
 
 @dataclass(slots=True)
 class Count:
-    """The tasks that a bulk action would change."""
+    """The number of tasks that a bulk action would change."""
 
     snapshot: Snapshot
-    """Limits the action to them."""
+    """The snapshot with which the action is limited to the counted tasks."""
     states: dict[str, int]
-    """By state: how many there are."""
+    """How many tasks there are, keyed by their state."""
     sleeping: int = 0
-    """How many of them are waiting tasks."""
+    """How many of the tasks are waiting tasks."""
     is_exact: bool = True
-    """False if a limit was reached: the action may change more tasks, but none that is enqueued later."""
+    """Whether the action changes only the counted tasks.
+
+    False if counting has reached a limit: the action may then change more tasks, but none that is enqueued
+    later.
+    """
     in_workflows: int = 0
-    """How many of them a chain or a group waits for, among those whose messages were read."""
+    """How many tasks a chain or a group waits for, among the tasks whose messages were read."""
     is_all_read: bool = True
-    """False if there are tasks whose messages were not read: ``in_workflows`` may be too low."""
+    """Whether the messages of all tasks were read. If not, ``in_workflows`` may be too low."""
     decisions: int = 0
-    """How many of those that were read are decisions, which `Inspector.run_all` leaves out by default."""
+    """How many of the tasks that were read have a ``decision``.
+
+    `Inspector.run_all` leaves such dead letters out by default.
+    """
 
     @property
     def total(self) -> int:
-        """How many there are in all states."""
+        """How many tasks there are in all states together."""
         return sum(self.states.values())
 
 
 def not_active(states: Iterable[State | str]) -> list[State]:
-    """The states for a purge. Raises ValueError for the state ``active``."""
+    """Returns the states of a purge as `State` members. Raises ValueError for the state ``active``."""
     chosen = [state_named(state) for state in states]
     if State.ACTIVE in chosen:
         raise ValueError("states: active tasks cannot be purged; cancel them, or stop the workers")
@@ -124,14 +140,20 @@ def not_active(states: Iterable[State | str]) -> list[State]:
 
 
 def checked_ids(ids: Collection[TaskId]) -> list[str]:
-    """The ids as text. Raises ValueError for more than a page, and as `checked_id` does."""
+    """Returns task ids as strings.
+
+    Raises ValueError for more than `PAGE` ids, and the errors of `checked_id`.
+    """
     if len(ids) > PAGE:
         raise ValueError(f"ids: at most {PAGE} tasks at once (got {len(ids)})")
     return [checked_id(task_id) for task_id in ids]
 
 
 def checked_id(given: TaskId) -> str:
-    """The id as text. Raises InvalidTask for another type, TaskNotFound for a text that cannot be an id."""
+    """Returns a task id as a string.
+
+    Raises InvalidTask for a value of the wrong type, and TaskNotFound for a string that cannot be an id.
+    """
     task_id, _ = id_and_queue_of(given, None)
     inspect.check_id(task_id)
     return task_id
@@ -207,7 +229,11 @@ def count(
 
 
 def _count_in_workflows(queue: QueueKeys, state: State, found: Count, until: float | None) -> Operation[None]:
-    """Adds to ``in_workflows`` and ``decisions``; running out of time leaves the count of tasks exact."""
+    """Adds the tasks of one state to ``found.in_workflows`` and ``found.decisions``.
+
+    It reads messages until the monotonic instant ``until``; with None, it reads none. Running out of time
+    clears ``found.is_all_read``, but not ``found.is_exact``.
+    """
     sample = Count(found.snapshot, {}, is_all_read=until is not None)
     if until is not None:
         yield from _count_matches(
@@ -221,7 +247,10 @@ def _count_in_workflows(queue: QueueKeys, state: State, found: Count, until: flo
 def _count_matches(
     queue: QueueKeys, state: State, matching: Matching, found: Count, until: float
 ) -> Operation[set[bytes] | None]:
-    """Notes the matching tasks of a state in ``found``. Returns their digests; None if the time ran out."""
+    """Counts the matching tasks of a state in ``found``.
+
+    Returns the digests of their ids; None if the time ran out.
+    """
     ids: set[bytes] = set()
     after = ""
     while True:
@@ -307,10 +336,10 @@ def purge(
     *,
     revoke: bool = False,
 ) -> Iterator[Page]:
-    """Deletes the tasks of a queue that are in the given states.
+    """Deletes the matching tasks of a queue that are in the given states, and yields each page.
 
     Args:
-        then: the tasks that follow where a group ends with one of its members.
+        then: decides which tasks are enqueued if deleting a member ends its group.
         revoke: see `delete_tasks`.
 
     Raises BrokerError.
@@ -332,7 +361,10 @@ def finish(
     action: Action | None,
     log: Callable[[Action], None],
 ) -> Moves:
-    """Adds all pages to ``done``. Logs one action for them, also for the pages before an error or Ctrl-C."""
+    """Consumes the pages of a bulk action, adds them to ``done``, and returns ``done``.
+
+    If tasks were changed, it logs ``action`` once with their number, even after an error or Ctrl-C.
+    """
     kinds: set[str] = set()
     try:
         for page in pages:
@@ -354,10 +386,11 @@ class _Candidate(NamedTuple):
 def _read(
     queue: QueueKeys, state: State, after: str, start: Snapshot, matching: Matching, *, brief: bool = False
 ) -> Operation[tuple[list[_Candidate], bool, str]]:
-    """A page of the tasks in one state, whether it is the last, and `RowPage.end`. Not all need match.
+    """Reads a page of the tasks in one state, which may include tasks that do not match.
 
-    Tasks that became pending after ``start`` are left out, so that the pages end. With ``brief``, long
-    arguments are not transferred, and the rows have no message.
+    Returns the rows, whether the page is the last, and `RowPage.end`. Tasks that became pending after
+    ``start`` are left out, so that the pages end. With ``brief``, long arguments are not transferred, and the
+    rows have no message.
     """
     score, _, position = after.rpartition(" ")
     commands: list[Command[Any]] = [
@@ -384,17 +417,20 @@ def _read(
 
 
 def _without_future(task: ListedTask, now: float) -> ListedTask:
-    """Drops times that a wrong clock has written: the task would be newer than every snapshot."""
+    """Returns a task without the times of its enqueue or archiving, if they lie in the future.
+
+    A wrong clock has written such times, and they would make the task newer than every snapshot.
+    """
     if (task.enqueued_at or 0.0) > now:
         task = replace(task, enqueued_at=None)
     return replace(task, at=None) if task.state is State.ARCHIVED and (task.at or 0.0) > now else task
 
 
 def _next(after: str, rows: Sequence[_Candidate], gone: Iterable[_Candidate]) -> str:
-    """Where the page after these rows begins, of which some are ``gone`` from their set.
+    """Returns the position at which the page after ``rows`` begins.
 
-    In a sorted set that is a score and an offset among equal scores. An offset alone would skip tasks when
-    earlier ones leave the set.
+    ``gone`` are the rows that have been removed from their set. In a sorted set, the position is a score and
+    an offset among equal scores. An offset alone would skip tasks when earlier ones leave the set.
     """
     last = rows[-1]
     if last.task.state is State.PENDING:
@@ -416,9 +452,10 @@ def _run_page(
     dry_run: bool,
     decisions: bool,
 ) -> Operation[Page]:
-    """Runs up to ``limit`` chosen tasks of one page; with ``decisions`` also the dead letters that have one.
+    """Runs up to ``limit`` chosen tasks of one page.
 
-    Tasks archived after ``start`` are left alone: one that fails at once would be run for ever.
+    Dead letters with a decision are run only with ``decisions``. Tasks that were archived after ``start`` are
+    skipped, because a task that fails at once would otherwise be run for ever.
     """
     rows, is_last, _ = yield from _read(queue, state, after, start, Matching())
     page = Page()

@@ -16,7 +16,10 @@ from chronosd.task import FINAL_SETS, State
 from chronosd.values.opaque import FROM_FORM, has_opaque
 
 _MAX_PAYLOAD = 50_000
-"""Longer arguments might not fit into a form once they are indented and encoded."""
+"""The most bytes of arguments that can be copied.
+
+Longer arguments might not fit into the console's form once they are indented and encoded.
+"""
 
 
 def can_copy(task: TaskDetails) -> bool:
@@ -32,15 +35,18 @@ def can_copy(task: TaskDetails) -> bool:
 
 
 def version_of(letter: TaskDetails) -> str:
-    """A text that changes when a dead letter runs again, even if it fails again, or is replaced."""
+    """Returns a string that changes when a dead letter runs again or is replaced.
+
+    It changes even if the task fails again, and so is a dead letter once more.
+    """
     failed_at = letter.attempts[-1].at if letter.attempts else None
     return f"{letter.enqueued_at} {letter.places.get(State.ARCHIVED)} {failed_at}"
 
 
 def delete_original(inspector: Inspector, queue: str, task_id: str, version: str) -> bool:
-    """Deletes a dead letter if it still has this `version_of`. Returns whether it is gone.
+    """Deletes a dead letter if `version_of` still returns ``version`` for it.
 
-    Raises BrokerError.
+    Returns whether the task is gone. Raises BrokerError.
     """
     try:
         letter = inspector.show_task(queue, task_id, brief=True)

@@ -1,8 +1,8 @@
 """Compares each kind's attempts before and after a deployment, from the counts of the history.
 
-A deployment is a start, or a successful reload or rolling restart, of any daemon. Its sides reach back to the
-previous deployment and on to the next, so that each side has one version of the code. The points in which it
-took place have both versions, and belong to neither side.
+A deployment is a start, or a successful reload or rolling restart, of any daemon. Its two *sides* are the
+history's points since the previous deployment, and those until the next, so each side has one version of the
+code. The points in which it took place have both versions, and belong to neither side.
 """
 
 from __future__ import annotations
@@ -20,17 +20,20 @@ from chronosd.ipc.metrics import BOUNDS_S
 MIN_ATTEMPTS = 20
 """A kind with fewer attempts on either side is not compared."""
 _MAX_GAP_S = 120
-"""Marks that are at most this far apart are one deployment, which has reached one host after another."""
+"""Starts and reloads at most this far apart count as one deployment that goes from host to host."""
 _NOISE_S = 0.01
 """Added to both run times, so that 0.3ms to 0.5ms is no slowdown."""
 _NOISE_SHARE = 0.05
-"""The same for the shares of failures."""
+"""Added to both shares of failures, so that a rise between two tiny shares ranks low."""
 _MIN_RISE = 0.01
 _MIN_SLOWDOWN = 1.5
 _SLOWDOWN_ERRORS = 2.3
-"""Chance exceeds this many standard errors in 2 % of the cases, with 20 run times that have a long tail."""
+"""The number of standard errors by which a slowdown must stand out.
+
+Chance exceeds it in 2 % of the cases, with 20 run times that have a long tail.
+"""
 _RISE_ERRORS = 2.0
-"""The same for the shares of failures."""
+"""The number of standard errors by which a rise in the share of failures must stand out."""
 _BUCKETS_S = tuple(pairwise((0, *BOUNDS_S, 2 * BOUNDS_S[-1])))
 
 
@@ -49,11 +52,9 @@ class Change:
 
     @property
     def is_slower(self) -> bool:
-        """Whether the mean run time has grown by half, and by more than chance explains.
-
-        Both sides share one estimate of the spread. A small side that happens to lack slow attempts would
-        otherwise look both fast and precise.
-        """
+        """Whether the mean run time has grown by half, and by more than chance explains."""
+        # Both sides share one estimate of the spread. A small side that happens to lack slow attempts would
+        # otherwise look both fast and precise.
         if self.slowdown < _MIN_SLOWDOWN:
             return False
         sides = self.before.run_times, self.after.run_times
@@ -73,7 +74,7 @@ class Change:
     def severity(self) -> float:
         """The factor by which the run time or the share of failures has grown, whichever is higher.
 
-        A slowdown that chance explains ranks below every slowdown that it does not.
+        A slowdown that may be due to chance is capped, so that it never ranks above a significant one.
         """
         rise = (self.after.failed_share + _NOISE_SHARE) / (self.before.failed_share + _NOISE_SHARE)
         slowdown = self.slowdown if self.is_slower else min(self.slowdown, _MIN_SLOWDOWN)
@@ -96,7 +97,10 @@ def _stabilized_share(counts: KindCounts) -> float:
 
 @dataclass(frozen=True)
 class Deployment:
-    """Starts and reloads close in time, with the points on both sides. Instants are unix seconds."""
+    """A series of starts and reloads close in time, with the history's points before and after it.
+
+    Instants are unix seconds.
+    """
 
     began_at: int
     ended_at: int
@@ -110,7 +114,7 @@ class Deployment:
 
     @cached_property
     def changes(self) -> dict[str, Change]:
-        """By kind, for the kinds with `MIN_ATTEMPTS` on both sides."""
+        """The change of each kind that has at least `MIN_ATTEMPTS` on both sides, keyed by kind."""
         before, after = self._totals
         return {
             kind: Change(before[kind], after[kind])
@@ -120,9 +124,12 @@ class Deployment:
 
     @cached_property
     def stopped(self) -> dict[str, int]:
-        """The earlier attempts of each kind that has none after it, but should have `MIN_ATTEMPTS`."""
+        """The kinds that have stopped running since the deployment, each with its earlier attempts.
+
+        A kind is included only if it would have had `MIN_ATTEMPTS` by now at its earlier rate.
+        """
         before, after = self._totals
-        if "" in after:  # it may be among the kinds that are not counted by name
+        if "" in after:  # a kind may be among those that are not counted by name
             return {}
         known_before, known_after = (
             sum(point.is_known for point in side) for side in (self.before, self.after)
@@ -136,8 +143,9 @@ class Deployment:
 
 
 def deployments(points: Sequence[HistoryPoint]) -> list[Deployment]:
-    """The deployments that have attempts before them, the oldest first."""
-    # Counting begins with a start. Nothing is mixed into that point, and it must not absorb an early reload.
+    """Returns the deployments in a history that have attempts before them, the oldest first."""
+    # The history begins with a start, which is no deployment: its point has only one version of the code, and
+    # must not be merged with a reload soon afterwards.
     first = next((point for point in points if point.is_known), None)
     runs: list[list[int]] = []
     for index, point in enumerate(points):
@@ -160,7 +168,10 @@ def deployments(points: Sequence[HistoryPoint]) -> list[Deployment]:
 
 
 def choose(offered: Sequence[Deployment], at: int) -> Deployment | None:
-    """The deployment under way at this instant; else the latest that has changes, or else the latest."""
+    """Returns the deployment to show: the one that was under way at the instant ``at``.
+
+    If there is none, it returns the latest deployment with compared or stopped kinds, or else the latest.
+    """
     named = next(
         (deployment for deployment in offered if deployment.began_at <= at < deployment.ended_at), None
     )

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from chronosd.config.schema import Config, EnqueueConfig
 
 _RETENTION = "1h"
-"""For a kind that declares none or 0, so that the task's page can show the result."""
+"""The retention for a kind that declares none or 0, so that the task's page can show the result."""
 _ADDED_BY_DJANGO = ("priority", "run_after", "sent_at", "backend")
 """Django's backend stores these facts of a call beside its arguments."""
 
@@ -47,30 +47,34 @@ class ListedKind:
 
     @property
     def queue(self) -> str:
-        """The queue of its tasks."""
+        """The queue in which the kind's tasks are enqueued."""
         return self.entry.queue or str(self.published.options.get("queue", DEFAULT_QUEUE))
 
     @property
     def takes_call(self) -> bool:
-        """Whether it is a task of Celery or Django, whose arguments are ``args`` and ``kwargs``."""
+        """Whether the kind is a task of Celery or Django, whose arguments are ``args`` and ``kwargs``."""
         return self.published.is_adapted or self.published.django_options is not None
 
     @property
     def proposed_args(self) -> Any:
-        """The entry's arguments, or else the required names. Never a default, which may be a secret."""
+        """The arguments with which the console's form is prefilled.
+
+        They are the entry's ``args``, or else a skeleton, such as the names of the required parameters.
+        Parameters' defaults are left out, because they may be secrets.
+        """
         if self.entry.args is not None:
             return self.entry.args
         return {"args": [], "kwargs": {}} if self.takes_call else dict.fromkeys(self.published.required)
 
     def copied_args(self, stored: Any) -> Any:
-        """The arguments to propose for the copy of a task that has these."""
+        """Returns the arguments with which to prefill the form for a copy, given the original's arguments."""
         if self.published.django_options is not None and isinstance(stored, dict):
             return {name: value for name, value in stored.items() if name not in _ADDED_BY_DJANGO}
         return self.proposed_args if stored is None and self.takes_call else stored
 
     @property
     def options(self) -> list[tuple[str, str]]:
-        """The name and value of the queue, the retries and the other options that need no input."""
+        """The options that the form only displays, such as the queue and the retries, as (name, value)."""
         usual = {} if self.takes_call else {"max_retry": DEFAULT_MAX_RETRY}
         options = {**usual, **self.published.all_options, "queue": self.queue}
         return declared_options(PublishedKind(options))
@@ -83,16 +87,20 @@ class ListedKind:
 
 @dataclass(frozen=True, slots=True)
 class Enqueued:
-    """The task of a request."""
+    """The task that an operator's request has enqueued."""
 
     queue: str
     task_id: str
     is_repeat: bool
-    """Whether it was already enqueued: by an earlier request, or by this one before a reply was lost."""
+    """Whether the task was already enqueued: by an earlier request, or before a reply was lost."""
 
 
 def listed_kind(inspector: Inspector, config: Config, kind: str) -> ListedKind:
-    """What is known of a kind before its task is enqueued. Raises InvalidTask, BrokerError."""
+    """Returns a kind's entry under ``http.enqueue``, together with its published declaration.
+
+    Raises BrokerError, and InvalidTask if the kind is not listed or not published, or its queue is not
+    configured.
+    """
     return _listed(config, kind, declared_kinds(inspector).get(kind))
 
 
@@ -134,7 +142,7 @@ def enqueue_listed(
     with closing(Core(settings, "chronosd-inspector")) as core:
         core.drive(drafter.catalog.read(settings.timeout_s))
         listed = _listed(config, kind, drafter.catalog.find(kind))
-        # A message of Celery's own could name further tasks, which the file does not list.
+        # A full Celery message could name further tasks, which the file does not list.
         if (listed.takes_call or (isinstance(args, dict) and OPAQUE in args)) and not is_call(args):
             raise InvalidTask(f"the arguments must have the form {CALL_FORM}")
         if problem := ArgumentCheck(core, kind).problem(args):
@@ -152,7 +160,7 @@ def enqueue_listed(
 
 
 def is_enqueued(inspector: Inspector, listed: ListedKind, request_id: str) -> bool:
-    """Whether a request has its receipt. Raises InvalidTask, BrokerError."""
+    """Whether a request has enqueued its task, judging by its receipt. Raises InvalidTask, BrokerError."""
     receipt = inspector.core.namespace.queue(listed.queue).receipt(_checked_id(request_id))
     return inspector.core.drive(send(redis_command("EXISTS", receipt, parse=bool)))
 
@@ -178,7 +186,7 @@ def _checked_id(request_id: str) -> str:
 
 
 def _draft(drafter: Drafter, kind: str, args: Any, options: Mapping[str, Any], request_id: str) -> Draft:
-    draft = drafter.draft(kind, args, **options, _id=request_id)  # debounce excludes task_id
+    draft = drafter.draft(kind, args, **options, _id=request_id)  # `_id`, because debounce excludes task_id
     draft.new = draft.new._replace(is_custom=True)  # so it never overwrites an unfinished task
     draft.receipt = request_id
     return draft

@@ -8,10 +8,9 @@ from functools import lru_cache
 
 @lru_cache(maxsize=16)  # a search asks once for each task
 def spellings(text: str) -> frozenset[str]:
-    """The text as it is, in a repr, and each of those in JSON, all case-folded.
-
-    Celery's repr escapes only apostrophes. Python's escapes backslashes, and apostrophes only beside quotes.
-    """
+    """Returns the case-folded forms of a text: plain, escaped as in a repr, and both escaped as in JSON."""
+    # Celery's repr escapes only apostrophes. Python's escapes backslashes, and escapes apostrophes only if
+    # the string has double quotes too.
     forms = {text, "".join(repr(character)[1:-1] for character in text)}
     forms |= {form.replace("'", "\\'") for form in forms}
     forms |= {json.dumps(form, ensure_ascii=False)[1:-1] for form in forms}

@@ -1,4 +1,4 @@
-"""Lists the daemons of all hosts, including vanished daemons, and has them stop or resume fetching."""
+"""Lists the daemons of all hosts, including vanished ones, and orders them to stop or resume fetching."""
 
 from __future__ import annotations
 
@@ -25,11 +25,14 @@ _CONFIRM_S = 1.0
 _MIN_TIMEOUT_S = 2 * READ_EVERY_S
 _POLL_S = 0.1
 _FIRST_STATE_POLLS = 20
-"""A starting daemon writes its state one round trip after its announcement. Until then it looks too old."""
+"""How often the state of a starting daemon is polled before the daemon counts as too old for orders.
+
+A daemon writes its state one round trip after its announcement, and until then looks like an old version.
+"""
 
 
 def with_vanished(namespace: Namespace) -> Operation[tuple[Daemon, ...]]:
-    """The running daemons, and those that vanished within the last hour and were not replaced."""
+    """Returns the running daemons, and those that vanished within the last hour and were not replaced."""
     daemons = yield from read_past_and_present(namespace)
     started = [daemon for daemon in daemons if daemon.hostname]
     ended = [daemon for daemon in started if daemon.state in ("stopped", "vanished")]
@@ -48,7 +51,10 @@ def _service(daemon: Daemon) -> Hashable:
 def _unpaired(
     ended: Iterable[Daemon], started: Iterable[Daemon], role: Callable[[Daemon], Hashable]
 ) -> tuple[list[Daemon], list[Daemon]]:
-    """Pairs each start with the latest earlier end in the same role. Returns the other ends and starts."""
+    """Matches ended daemons with their replacements, and returns the unmatched ended and started daemons.
+
+    A started daemon replaces the daemon with the same ``role`` that has ended most recently before its start.
+    """
     events = [(daemon.at - daemon.uptime_s, False, daemon) for daemon in started]
     events += [(daemon.at, True, daemon) for daemon in ended]
     vacant: defaultdict[Hashable, list[Daemon]] = defaultdict(list)
@@ -111,7 +117,10 @@ def give_order(
 
 
 def _recipients(runner: SyncRunner, namespace: Namespace, name: str) -> list[str]:
-    """The names of the running daemons that have this name or host, provided that all can take orders."""
+    """Returns the names of the running daemons that have this name or host.
+
+    Raises DaemonUnavailable if there is none, or if any of them cannot take orders.
+    """
     for _ in range(_FIRST_STATE_POLLS):
         running = _running(runner.drive(read_past_and_present(namespace)), name)
         if all(daemon.state for daemon in running):

@@ -1,7 +1,7 @@
 """Finds the history's records of tasks whose time of enqueueing is known, such as those of schedules.
 
-The history has no index. Each search therefore reads forward from that time, for a moment only, and the next
-call continues where it has stopped. A record that was found is not read again.
+The history has no index. Each search therefore reads forward from that time until a short time limit, and the
+next call continues from there. A record that was found is not read again.
 """
 
 from __future__ import annotations
@@ -20,29 +20,29 @@ _ENTRIES = 256
 _MIN_ENTRIES = 4
 
 Searches = Mapping[tuple[str, str], "Search"]
-"""By the queue and id of a task."""
+"""The state of each search, keyed by the queue and id of its task."""
 
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """How far the search for one task has come."""
+    """The progress of the search for one task's last record."""
 
     start: str
-    """Where it continues, as XRANGE takes it."""
+    """The position in the history's stream at which the search continues, as XRANGE takes it."""
     record: EndedTask | None = None
-    """The latest record so far."""
+    """The task's latest record that was found so far."""
     stored_at: float = 0.0
     """When that record was added to the history, in unix seconds."""
     has_more: bool = True
 
     @classmethod
     def since(cls, at: float) -> Search:
-        """A new search for a task that was not enqueued before this unix time."""
+        """Returns a new search for a task that was enqueued at the unix time ``at`` or later."""
         return cls(str(int(at * 1000)))
 
     @property
     def is_final(self) -> bool:
-        """Whether no later record is expected. A dead letter may have been run again."""
+        """Whether the task's last record was found. A dead letter's is not final, since it may run again."""
         return self.record is not None and self.record.outcome != "archived"
 
     @property
@@ -52,7 +52,10 @@ class Search:
 
 
 def continue_searches(namespace: Namespace, searches: Searches, within_s: float) -> Operation[Searches]:
-    """Advances the searches in shared round trips, until the time is over. Raises BrokerError."""
+    """Continues the searches for about ``within_s``, and returns their new states.
+
+    The searches share their round trips. Raises BrokerError.
+    """
     found, until = dict(searches), time.monotonic() + within_s
     due = [task for task, search in found.items() if not search.is_final]
     while due:

@@ -34,7 +34,7 @@ def named_queue_of(config: Config | None, level: str) -> str:
 def in_any_level(config: Config | None, queue: str, act: Callable[[str], T]) -> T:
     """Calls ``act`` with each level of a queue, until one has the task. Raises TaskNotFound."""
     errors = []
-    for level in sorted(levels_of(config, queue)):  # the named one first: ids are unique per queue only
+    for level in sorted(levels_of(config, queue)):  # the named queue first: ids are unique per queue only
         try:
             return act(level)
         except TaskNotFound as error:
@@ -43,12 +43,15 @@ def in_any_level(config: Config | None, queue: str, act: Callable[[str], T]) -> 
 
 
 def without_implied(config: Config | None, names: Iterable[str]) -> list[str]:
-    """The names, except for levels that the configuration does not list."""
+    """Returns the queue names without the ``.high`` and ``.low`` levels that are only implied.
+
+    A level is implied if the configuration does not list it itself.
+    """
     return [name for name in names if config is None or not priority_queues.is_implied(config, name)]
 
 
 def without_empty_levels(config: Config | None, stats: Iterable[QueueStats]) -> tuple[QueueStats, ...]:
-    """The queues, except for empty levels that the configuration does not list."""
+    """Returns the queues' statistics without the empty levels that the configuration does not list."""
     return tuple(
         row
         for row in stats
@@ -57,7 +60,7 @@ def without_empty_levels(config: Config | None, stats: Iterable[QueueStats]) -> 
 
 
 def with_levels_joined(config: Config | None, stats: Iterable[QueueStats]) -> tuple[QueueStats, ...]:
-    """The queues, with one row for all levels of a queue."""
+    """Returns the queues' statistics, with the levels of each queue added up in one row."""
     rows = {row.queue: row for row in stats}
     for name in list(rows):
         parts = [rows[level] for level in levels_of(config, name) if level in rows]

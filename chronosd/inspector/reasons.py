@@ -1,16 +1,16 @@
 """Groups dead letters by reason: their kind, and the pattern of their error.
 
-A pattern is the words of an error, with gaps where similar errors differ. A word with a digit is an
-identifier, such as an id, a time or an address, and never distinguishes errors. The exception is an HTTP
+A *pattern* is the words of an error, with *gaps* where similar errors differ. A word with a digit is an
+*identifier*, such as an id, a time or an address, and never distinguishes errors. The exception is an HTTP
 status: 503 calls for a retry, 401 for new credentials and 410 for deleting the task.
 
-Two errors of one kind have the same reason if they begin with the same word (the type of the exception), have
-equally many words and the same HTTP status, and at least 60 % of the words are alike. Applications therefore
-need not describe their errors. A cause is the same pattern across kinds and queues: one outage has many
-reasons.
+Two errors of one kind have the same *reason* if they begin with the same word (the type of the exception),
+have equally many words and the same HTTP status, and at least 60 % of the words are alike. Applications
+therefore need not describe their errors. A *cause* is the same pattern across kinds and queues: one outage
+has many reasons.
 
-Reasons and causes have short names that any error can be compared with. Nothing is stored in Redis, and the
-names stay valid after tasks have been run again.
+Each reason and cause has a short *name*, a digest of its pattern, against which any error can be tested.
+Nothing is stored in Redis, and the names stay valid after tasks have been run again.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from chronosd.wording import shortened
 T = TypeVar("T")
 
 Words = Sequence[str | None]
-"""The words of an error; None where they differ."""
+"""The words of an error pattern, with None for each word in which the errors differ."""
 
 _ANY_KIND = "\n"
 """Replaces the kind in the name of a pattern that applies to every kind."""
@@ -54,7 +54,10 @@ _MAX_WORDS = 40
 _MAX_CHARACTERS = 1000
 _MAX_COMPARED = 50
 _AGREEING = 0.75
-"""Stricter than within one kind: unrelated handlers raise similar errors."""
+"""The share of words that must be equal for two patterns to have one cause.
+
+It is stricter than within one kind, because unrelated handlers raise similar errors.
+"""
 
 _DIGIT = re.compile(r"\d")
 _THREE_DIGITS = re.compile(r"(?<![\w./#-])[3-5]\d\d(?![\w/-]|[.:,]\d| ?(?:ms|s|sec\w*|bytes|rows|items)\b)")
@@ -73,15 +76,15 @@ NEWEST = 20_000
 PAGE = 100
 
 _MAX_REASONS = 50
-"""Of one kind in one queue. Further ones are counted together."""
+"""The most reasons of one kind in one queue; further errors are counted together."""
 
 _MAX_DIFFERENT = 20
-"""Different words that are counted at one position of an error. Further ones are counted together."""
+"""The most distinct words that are counted at one position of an error; the rest share one count."""
 SAMPLES = 5
 _MAX_ARGS = 200
 
 _CHILDREN_S = 60.0
-"""How long the decisions of children are relied on."""
+"""How long the decision of a child's dead letter is trusted; its parent may handle the failure later."""
 
 _NAME = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{1,10})?")
 
@@ -91,9 +94,9 @@ class ErrorPattern:
     """What similar errors have in common."""
 
     words: tuple[str | None, ...]
-    """None where they differ."""
+    """The words of the errors, with None for each word in which they differ."""
     statuses: tuple[tuple[int, str], ...] = ()
-    """The HTTP statuses, each after the position of its word."""
+    """The HTTP statuses in the errors, as pairs of a word's position and the status."""
     varying: frozenset[int] = frozenset()
     """The positions at which the errors differ in more than identifiers."""
 
@@ -106,7 +109,7 @@ class ErrorPattern:
 
     @property
     def shape(self) -> tuple[object, ...]:
-        """Errors are similar only if this is equal: number of words, exception type, HTTP statuses."""
+        """The number of words, the exception type and the HTTP statuses, which similar errors must share."""
         return len(self.words), *_without_identifiers(self.words[:1]), self.statuses
 
     @property
@@ -117,18 +120,25 @@ class ErrorPattern:
 
     @property
     def is_specific(self) -> bool:
-        """Whether enough words are left for its name to select all of its errors: see `has_name`."""
+        """Whether the pattern has few enough gaps for its `name` to match all of its errors.
+
+        `has_name` rejects an error if too many of its words, identifiers aside, fall into gaps.
+        """
         return len(self.varying) <= _MAX_VARYING * len(self.words)
 
     def name(self, kind: str = _ANY_KIND) -> str:
-        """Selects the tasks of a kind that have such an error: a digest, and the positions of the gaps."""
+        """Returns the short name with which an operator selects the tasks that have this error pattern.
+
+        The name consists of a digest and the positions of the gaps. It matches tasks of ``kind``, or by
+        default of any kind.
+        """
         text = "\0".join([kind, *(word or "" for word in self._with_statuses())])
         digest = hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:8]
         gaps = sum(1 << position for position, word in enumerate(self.words) if word is None)
         return f"{digest}-{gaps:x}" if gaps else digest
 
     def has_name(self, name: str, kind: str) -> bool:
-        """Whether the name selects this error of a task of this kind."""
+        """Whether the name of a reason or cause matches this error of a task of the given kind."""
         gaps = int(name.partition("-")[2] or "0", 16)
         words = tuple(None if gaps >> position & 1 else word for position, word in enumerate(self.words))
         if len(_text_in_gaps(self.words, words)) > _MAX_VARYING * len(words):
@@ -137,13 +147,16 @@ class ErrorPattern:
         return name in (masked.name(kind), masked.name())
 
     def joined(self, other: ErrorPattern) -> ErrorPattern:
-        """The pattern that covers both, which must have the same shape."""
+        """Returns the pattern that covers this one and ``other``, which must have the same `shape`."""
         words = tuple(a if a == b else None for a, b in zip(self.words, other.words, strict=True))
         gaps = _text_in_gaps(self.words, words) | _text_in_gaps(other.words, words)
         return replace(self, words=words, varying=self.varying | other.varying | gaps)
 
     def _with_statuses(self) -> list[str | None]:
-        """A status may be part of a word that differs, as in ``status=503,id=17``."""
+        """Returns the words, with the HTTP status shown in each gap that contains one.
+
+        A status may be part of a word that differs, as in ``status=503,id=17``.
+        """
         statuses = dict(self.statuses)
         return [
             f"…{statuses[position]}…" if word is None and position in statuses else word
@@ -198,7 +211,10 @@ def _statuses(line: str) -> tuple[tuple[int, str], ...]:
 
 
 def _is_status(number: str, before: str, after: str) -> bool:
-    """Only the context tells a status from an id: ``HTTP 410`` and ``410 Gone``, but not ``order 410``."""
+    """Whether a three-digit number is an HTTP status, judging by the text around it.
+
+    It is in ``HTTP 410`` and ``410 Gone``, but not in ``order 410``.
+    """
     if after.lower().startswith((_PHRASES.get(number, "\n"), *_AFTER_ANY_STATUS)):
         return True
     if _ONLY_TYPE.fullmatch(before):  # "KeyError: 410" names a key
@@ -230,27 +246,33 @@ class Reason:
     queue: str
     kind: str
     words: list[str | None] = field(repr=False)
-    """Empty if these are all errors beyond the first fifty reasons of a kind."""
+    """The words of the error, with None where the errors differ.
+
+    Empty for the reason "other errors", which collects all errors beyond the first fifty reasons of a kind.
+    """
     fixed: list[str | None] = field(repr=False)
-    """The same without identifiers."""
+    """``words``, with None in place of each word that has a digit."""
     times: list[float] = field(default_factory=list, repr=False)
-    """When each was archived, in unix seconds; the newest last."""
+    """When each of the tasks was archived, in unix seconds; the newest last."""
     samples: deque[Sample] = field(default_factory=lambda: deque(maxlen=SAMPLES), repr=False)
-    """The newest five; the newest last."""
+    """The five newest dead letters; the newest last."""
     differences: dict[int, Counter[str]] = field(default_factory=dict, repr=False)
-    """How often each word was found at a position where the errors differ; "" for further ones."""
+    """How often each word was found, keyed by the positions at which the errors differ.
+
+    Words beyond the first twenty at a position are counted under the empty string.
+    """
     statuses: tuple[tuple[int, str], ...] = field(default=(), repr=False)
-    """The HTTP statuses in the error, each after the position of its word."""
+    """The HTTP statuses in the error, as pairs of a word's position and the status."""
     varying: set[int] = field(default_factory=set, repr=False)
     """The positions at which its errors differ in more than identifiers."""
     failure_times: list[float] = field(default_factory=list, repr=False)
-    """``times`` without those of the dead letters that have a `ListedTask.decision`."""
+    """The ``times`` of the dead letters that have no `ListedTask.decision`."""
     compensated_times: list[float] = field(default_factory=list, repr=False)
-    """The ``times`` of the decision ``compensated``, which is reported as a failure all the same."""
+    """The ``times`` of the dead letters with the decision ``compensated``, which are reported as failures."""
 
     @property
     def decisions(self) -> int:
-        """How many of them bulk reruns leave out."""
+        """How many of the dead letters have a decision, so that bulk reruns leave them out by default."""
         return self.count - len(self.failure_times)
 
     @property
@@ -260,12 +282,12 @@ class Reason:
 
     @property
     def name(self) -> str:
-        """What `Inspector.run_all` takes as ``reason``; empty for "other errors"."""
+        """The name to pass to `Inspector.run_all` as ``reason``; empty for "other errors"."""
         return self.pattern.name(self.kind) if self.words else ""
 
     @property
     def sample(self) -> str:
-        """The id of the newest."""
+        """The id of the newest dead letter."""
         return self.samples[-1].id if self.samples else ""
 
     @property
@@ -275,7 +297,7 @@ class Reason:
 
     @property
     def count(self) -> int:
-        """How many there are."""
+        """The number of dead letters."""
         return len(self.times)
 
     def add(self, task: ListedTask, words: Words) -> None:
@@ -294,14 +316,14 @@ class Reason:
             self.samples.append(Sample(task.id, args, at, task.queue, task.decision))
 
     def widen(self, shared: list[str | None]) -> None:
-        """Sets the words that all errors still have in common."""
+        """Replaces ``words`` with ``shared``, the words that all errors still have in common."""
         for position, (old, new) in enumerate(zip(self.words, shared, strict=True)):
             if old is not None and new is None:
                 self.differences[position] = Counter({old: self.count})
         self.words, self.fixed = shared, _without_identifiers(shared)
 
     def count_since(self, instant: float) -> int:
-        """How many were archived at this unix time or later."""
+        """Returns how many of the tasks were archived at this unix time or later."""
         return len(self.times) - bisect_left(self.times, instant)
 
 
@@ -311,11 +333,11 @@ class Cause:
 
     pattern: ErrorPattern
     reasons: tuple[Reason, ...]
-    """The most frequent first."""
+    """The reasons that have this cause, the most frequent first."""
 
     @property
     def name(self) -> str:
-        """What `Inspector.run_all` takes as ``reason``, in any queue; empty for "other errors"."""
+        """The name to pass to `Inspector.run_all` as ``reason``, in any queue; empty for "other errors"."""
         return self.pattern.name() if self.pattern.words else ""
 
     @property
@@ -330,7 +352,7 @@ class Cause:
 
     @property
     def decisions(self) -> int:
-        """How many of them bulk reruns leave out."""
+        """How many of the dead letters have a decision, so that bulk reruns leave them out by default."""
         return sum(reason.decisions for reason in self.reasons)
 
 
@@ -343,13 +365,13 @@ def causes_of(reasons: Iterable[Reason]) -> list[Cause]:
 
 
 class Reasons:
-    """The reasons of a queue's dead letters, as far as they have been read: see `Inspector.read_reasons`.
+    """A queue's dead letters, grouped by kind and error. `Inspector.read_reasons` fills it page by page.
 
     Args:
-        queue: its name.
+        queue: the name of the queue.
         since: read only tasks archived at this unix time or later.
-        newest: read only so many of the newest.
-        into: count the dead letters in these reasons instead, together with those of other queues.
+        newest: read at most this many of the newest dead letters.
+        into: count the dead letters in this other object instead, together with those of other queues.
     """
 
     def __init__(
@@ -360,26 +382,26 @@ class Reasons:
         self.seen = 0
         """How many dead letters have been read."""
         self.total = 0
-        """How many the queue had then."""
+        """How many dead letters the queue had when the latest page was read."""
         self.unread = 0
-        """How many older ones, archived at ``since`` or later, were left out because of ``newest``."""
+        """How many older dead letters, archived at ``since`` or later, were skipped because of ``newest``."""
         self._since = since
         self._outdated_at = math.inf
         self._into = into
         self._last: tuple[float, int] | None = None
-        """When the last one that was read was archived, and how many of that instant have been read."""
+        """The archiving time of the last dead letter read, and how many with that time have been read."""
         self._found: defaultdict[tuple[object, ...], list[Reason]] = defaultdict(list)
-        """By what errors of one reason have in common: kind, number of words, first word, HTTP status."""
+        """The reasons, keyed by what their errors must share: the kind, and `ErrorPattern.shape`."""
         self._counts: defaultdict[str, int] = defaultdict(int)
 
     @property
     def is_outdated(self) -> bool:
-        """Whether they must be read anew, because a parent may have handled a child's failure since."""
+        """Whether the dead letters must be read anew, because a parent may have handled a child's failure."""
         return time.monotonic() > self._outdated_at
 
     @property
     def all(self) -> list[Reason]:
-        """Every reason, that with the most tasks first."""
+        """All reasons, the one with the most tasks first."""
         return sorted(
             (reason for some in self._found.values() for reason in some), key=lambda reason: -reason.count
         )
@@ -423,7 +445,7 @@ class Reasons:
                 redis_command("ZCOUNT", queue.archived, "-inf", f"{at!r}", parse=int),
             ]
         )
-        start = min(before + known, until)  # those of that instant may have been run again meanwhile
+        start = min(before + known, until)  # tasks of that instant may have been rerun meanwhile
         if self._last is None:
             start = max(before, self.total - self.newest)
             self.unread = start - before
@@ -439,7 +461,10 @@ class Reasons:
 
 
 def share_out(archived: Mapping[str, int]) -> dict[str, int]:
-    """How many of the newest dead letters to read of each queue. Queues with few leave room for others."""
+    """Divides the limit `NEWEST` among queues, given the number of dead letters in each.
+
+    Returns how many of the newest to read per queue. What a small queue does not need goes to the others.
+    """
     left, shares = NEWEST, {}
     for index, queue in enumerate(sorted(archived, key=lambda name: archived[name])):
         share = left // (len(archived) - index)
@@ -455,7 +480,7 @@ def check_reason(name: str) -> None:
 
 
 def facts_of(reason: Reason) -> dict[str, object]:
-    """The keys that the JSON of commands has for both dead letters and retries."""
+    """Returns the fields of a reason in the commands' JSON output, for dead letters and retries alike."""
     return {
         "queue": reason.queue,
         "kind": reason.kind,

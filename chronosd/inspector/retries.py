@@ -29,22 +29,24 @@ class FailingRetries:
 
     reason: Reason
     is_partial: bool
-    """Whether the count is a lower bound, because the queue has further tasks."""
+    """Whether the count is a lower bound, because not all tasks of the queue were read."""
 
     @property
     def facts(self) -> dict[str, Any]:
-        """For the JSON of commands."""
+        """The fields for the commands' JSON output."""
         return {**facts_of(self.reason), "is_estimate": self.is_partial}
 
 
 def read_failing_retries(
     inspector: Inspector, names: Mapping[str, str], most: int = _READ
 ) -> list[FailingRetries]:
-    """The most frequent error first. Raises BrokerError.
+    """Groups the failing tasks of queues by kind and error, the most frequent error first.
 
     Args:
         names: the queues to read, each with the name under which its tasks are counted.
         most: how many tasks of each state to read. The queues share that number, but each gets at least 100.
+
+    Raises BrokerError.
     """
     # a key of a wrong type counts as empty
     queues = [row for row in inspector.stats_of(names) if row.retry or row.active or row.pending]

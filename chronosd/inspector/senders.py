@@ -1,7 +1,8 @@
-"""Recognizes the tasks that only send a Celery message, whose completion must not look like a success.
+"""Recognizes *senders*: tasks that only send a Celery message, and do not run the Celery task.
 
-A task from the form, a schedule or ``chronosd enqueue`` has the kind of a Celery task, but no message. Its
-worker calls ``apply_async``. Nothing in its hash says so, but workers publish which kinds are Celery's.
+A task from the console's form, a schedule or ``chronosd enqueue`` has the kind of a Celery task, but no
+Celery message. Its worker calls ``apply_async``, so its completion must not look like the Celery task's
+success. Nothing in its hash marks a sender, but workers publish which kinds are Celery's.
 """
 
 from __future__ import annotations
@@ -16,17 +17,20 @@ from chronosd.task import State
 from chronosd.values.opaque import has_opaque, is_call
 
 SENT_STATE = "sent to Celery"
-"""What people read instead of the state completed."""
+"""The state that is displayed for a completed sender."""
 
 
 class Senders:
-    """Reads Redis once at most, and not for a task whose arguments no sender could have."""
+    """Recognizes the tasks that only send a Celery message.
+
+    It reads the published kinds from Redis once at most, and only for a task whose arguments fit a sender.
+    """
 
     def __init__(self, inspector: Inspector) -> None:
         self._inspector = inspector
 
     def is_sender(self, task: ListedTask | TaskDetails) -> bool:
-        """Whether a task, in any state, only sends a message."""
+        """Whether a task, in any state, only sends a Celery message."""
         if isinstance(task, ListedTask):
             kind, has_message = task.kind, task.is_adapted
         elif task.message is not None:
@@ -36,7 +40,7 @@ class Senders:
         return not has_message and (task.args is None or is_call(task.args)) and self.is_celery(kind)
 
     def has_sent(self, task: ListedTask | TaskDetails) -> bool:
-        """Whether it is a completed sender."""
+        """Whether a task is a sender that has completed."""
         return task.state is State.COMPLETED and self.is_sender(task)
 
     def is_celery(self, kind: str) -> bool:
@@ -47,10 +51,10 @@ class Senders:
     def _kinds(self) -> set[str]:
         try:
             return {name for name, kind in declared_kinds(self._inspector).items() if kind.is_adapted}
-        except BrokerError:  # on a cluster, another node has them
+        except BrokerError:  # on a cluster, their node may be down
             return set()
 
 
 def sent_among(inspector: Inspector, tasks: Iterable[ListedTask]) -> set[tuple[str, str]]:
-    """The queue and id of each completed sender."""
+    """Returns the (queue, id) pairs of the completed tasks that have only sent a Celery message."""
     return {(task.queue, task.id) for task in filter(Senders(inspector).has_sent, tasks)}

@@ -1,6 +1,6 @@
-"""Sends an operator's value to one wait of a task, and tells whether the task has accepted it.
+"""Sends an operator's value to one wait of a task, and finds out whether the task has rejected it.
 
-Only the handler knows the type that it expects, so it checks a value after the sender has been answered.
+Only the handler knows the type that it expects, so a value is checked only after sending it has succeeded.
 """
 
 from __future__ import annotations
@@ -38,7 +38,10 @@ def send_to_wait(inspector: Inspector, task: TaskDetails, signal: str, wait_name
 
 
 def open_wait(task: TaskDetails, signal: str, name: str) -> OpenWait:
-    """The wait of that name for a signal, or without a name the first. Raises InvalidTask."""
+    """Returns a task's open wait for a signal: the one called ``name``, or the first if that is empty.
+
+    Raises InvalidTask if there is none.
+    """
     for wait in task.waits:
         if wait.kind == "signal" and wait.signal == signal and name in ("", wait.name):
             return wait
@@ -48,7 +51,10 @@ def open_wait(task: TaskDetails, signal: str, name: str) -> OpenWait:
 
 
 def watch_for_rejection(inspector: Inspector, queue: str, task_id: str, signal: str) -> str:
-    """Why the task has rejected the value that was just sent; empty if it has not within `WATCH_S`."""
+    """Polls a task for up to `WATCH_S`, and returns why it has rejected the value that was just sent.
+
+    The result is empty if no rejection was seen.
+    """
     until = time.monotonic() + WATCH_S
     with suppress(TaskNotFound, BrokerError):  # the signal has been sent all the same
         while True:

@@ -1,7 +1,8 @@
-"""Says what a sleeping task waits for, since when and until when.
+"""Describes what a sleeping task waits for, since when and until when.
 
-The score of such a task is only when a worker next checks it: a day later for a child, and within seconds
-after a provisional sleep. The time at which a wait ends is in its step.
+The task's score in the retry set is only the time at which a worker next checks it. That may be a day later
+while it waits for a child, or within seconds after a provisional sleep. The time at which a wait ends is
+stored in its step.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from chronosd.task import State
 from chronosd.wording import shortened
 
 _WAIT_TYPES: Final = ("signal", "subtask", "sleep")
-"""Signals are named first, because an operator may have to send them."""
+"""The types of waits in the order in which they are named; an operator may have to send a signal."""
 
 _MAX_NAMED: Final = 3
 _READ_AT_ONCE: Final = 50
@@ -29,22 +30,22 @@ class SleepingTask(NamedTuple):
     """A sleeping task in a listing. Times are unix seconds."""
 
     waits_for: str
-    """Such as ``signal 'approve', subtask 'fetch'``."""
+    """What the task waits for, such as ``signal 'approve', subtask 'fetch'``."""
     since: float | None
-    """None if an earlier version has put it to sleep."""
+    """When the task began to wait; None if an earlier version of chronosd has put it to sleep."""
     until: float | None
-    """When its first sleep ends or its first wait times out; None for never."""
+    """The earliest end of the task's sleeps and timeouts; None if only an event can wake it."""
 
 
 def read_waits(queue: QueueKeys, task: ListedTask) -> Command[dict[str, bytes]]:
-    """The fields of a sleeping task's waits, and its journal."""
+    """Reads the hash fields of a sleeping task's waits, and its journal of calls."""
     return call("read_waits", (queue.task(task.id),), [JOURNAL_NOTE, (task.at or 0.0) - CLOCKS_S], by_name)
 
 
 def read_sleeping_tasks(
     namespace: Namespace, tasks: Iterable[ListedTask]
 ) -> Operation[dict[tuple[str, str], SleepingTask]]:
-    """Describes those of the tasks that sleep, by queue and id. Raises BrokerError."""
+    """Describes the sleeping tasks among ``tasks``, keyed by queue and id. Raises BrokerError."""
     found = {}
     for part in in_parts([task for task in tasks if task.is_sleeping], _READ_AT_ONCE):
         replies = yield from send_all([read_waits(namespace.queue(task.queue), task) for task in part])
@@ -63,14 +64,17 @@ def _sleeping_task(listed: ListedTask, fields: Mapping[str, bytes]) -> SleepingT
 
 
 def waiting_since(task: TaskDetails, fields: Mapping[str, bytes]) -> float | None:
-    """When a sleeping task began to wait. ``fields`` includes its journal."""
+    """Returns when a sleeping task began to wait; None if it is awake, or that is unknown.
+
+    ``fields`` are fields of the task's hash, and must include its journal.
+    """
     children = task.subtasks
     names = [wait.race or stopping_subtask(wait.name, children) or wait.name for wait in task.waits]
     return Journal.of(fields.get(JOURNAL_NOTE)).waiting_since(names) if task.is_sleeping else None
 
 
 def ends_at(task: TaskDetails) -> float | None:
-    """When a sleeping task goes on unless an event comes first; None if only an event ends its wait."""
+    """Returns when a sleeping task wakes if no event comes first; None if only an event wakes it."""
     if not task.waits:
         return task.places.get(State.RETRY)
     ends = (wait.until for wait in task.waits if not stopping_subtask(wait.name, task.subtasks))
@@ -78,13 +82,20 @@ def ends_at(task: TaskDetails) -> float | None:
 
 
 def stopping_subtask(sleep: str, subtasks: Container[str]) -> str:
-    """The cancelled subtask for whose descendants a sleep waits; empty for a sleep of the handler."""
+    """Returns the name of the cancelled subtask to which an internal sleep belongs.
+
+    With such a sleep, a parent waits until the subtask's descendants have stopped. The result is empty for a
+    sleep that the handler has called itself.
+    """
     name = sleep.removesuffix(STOPPING)
     return name if name != sleep and name in subtasks else ""
 
 
 def own_sleeps(task: TaskDetails) -> dict[str, float]:
-    """The ends of the handler's calls of `Task.sleep` by name, whether they have ended or not."""
+    """Returns the end time of each `Task.sleep` that the handler has called, keyed by name.
+
+    It includes sleeps that are over.
+    """
     steps, sleeps = {*task.subtasks, *task.steps}, {**task.sleeps, **task.open_sleeps}
     return {name: end_at for name, end_at in sleeps.items() if not stopping_subtask(name, steps)}
 

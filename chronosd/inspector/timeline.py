@@ -1,7 +1,7 @@
-"""The steps, subtasks and waits of one task as a list, in the order of its handler's calls.
+"""Lists the steps, subtasks and waits of one task, in the order of its handler's calls.
 
-That order is known up to the task's last sleep (`chronosd.broker.workflows.journal`). Other calls follow by
-name, the finished ones first.
+The task's journal (`chronosd.broker.workflows.journal`) records that order up to its last sleep. The other
+calls follow sorted by name, the finished ones first.
 """
 
 from __future__ import annotations
@@ -28,42 +28,48 @@ from chronosd.wording import counted
 
 EntryType = Literal["step", "sleep", "subtask", "signal", "race"]
 Status = Literal["done", "waiting", "failed", "stopping", "cancelled", "open"]
-"""``open``: it has no outcome, and the task is awake or has ended."""
+"""The status of a call. ``open`` means that it has no outcome, and the task is awake or has ended."""
 
 _MARKS: Final[Mapping[bytes, EntryType]] = {RACE_MARK: "race", CHILD_MARK: "subtask", SIGNAL_MARK: "signal"}
 
 _MAX_ENTRIES: Final = 500
-"""Of the finished calls, and again of the others."""
+"""The most finished calls that are listed; the same limit applies to the unfinished calls."""
 _MAX_CHILDREN: Final = 30
-"""Each takes a few round trips to read. Those without a result come first, then the latest others."""
+"""The most children whose state is read, which takes a few round trips each.
+
+Children without a result come first, and then the latest of the others.
+"""
 _FEW_CHILDREN: Final = 5
 _CHILDREN_S: Final = 0.5
-"""After this time and the first few children it reads no more, so that a distant Redis fails no page."""
+"""The time limit for reading children beyond the first `_FEW_CHILDREN`.
+
+It keeps a slow connection to Redis from making the console's page fail.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Child:
-    """The workflow of a subtask."""
+    """A summary of the workflow that runs a subtask."""
 
     id: str
     state: str = ""
-    """That of its only task (see `shown_state`), or else of the workflow; empty if it was not read."""
+    """The `shown_state` of the workflow's only task, or else the workflow's state; empty if not read."""
     kinds: str = ""
     progress: str = ""
     """Such as ``2 of 3 tasks succeeded``; empty for a single task."""
     task: WorkflowPart | None = None
-    """Its only task, if that is stored."""
+    """The workflow's only task, if it has just one and that is stored."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One call of the handler, or one option of a race."""
+    """One step, sleep, subtask, wait or race of a handler, or one option of a race."""
 
     name: str
     sort: EntryType
     status: Status
     result: str = ""
-    """As JSON, as far as it was read."""
+    """The call's result as JSON, which may be cut off."""
     error: str = ""
     """The failure of a subtask, or why the last value of a signal was rejected."""
     until: float | None = None
@@ -72,12 +78,12 @@ class Entry:
     child: Child | None = None
     options: tuple[Entry, ...] = ()
     wait: str = ""
-    """The name of an open wait for a signal; for an option, that includes the name of its race."""
+    """The name of an open wait for a signal. For an option of a race, it includes the race's name."""
 
 
 @dataclass(frozen=True, slots=True)
 class Timeline:
-    """The calls of a task."""
+    """The steps, subtasks and waits of a task, in the order of its handler's calls."""
 
     entries: tuple[Entry, ...] = ()
     unlisted: int = 0
@@ -87,7 +93,7 @@ class Timeline:
 
 
 def read_steps(queue: QueueKeys, task_id: str) -> Command[dict[str, bytes]]:
-    """A task's journal, and the fields of its steps and waits with only the end of each result."""
+    """Reads a task's journal, and the fields of its steps and waits with only the end of each result."""
     return call("read_steps", (queue.task(task_id),), [JOURNAL_NOTE], by_name)
 
 
@@ -121,12 +127,15 @@ def read_timeline(namespace: Namespace, task: TaskDetails) -> Operation[Timeline
 
 
 def _naturally(name: str) -> str:
-    """Sorts ``page 9`` before ``page 10``."""
+    """Returns a sort key that puts ``page 9`` before ``page 10``."""
     return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name)
 
 
 def _succeeded_children(task: TaskDetails, calls: Mapping[str, str]) -> dict[str, str]:
-    """Their ids by the name of the call, the latest first. A race has the child that has won it."""
+    """Returns the workflow ids of a task's succeeded children, keyed by call name, the latest first.
+
+    For a race, it is the id of the child that has won.
+    """
     roots = {}
     for name in reversed([name for name in calls if name in task.steps]):
         match task.steps[name]:
@@ -140,7 +149,10 @@ def _succeeded_children(task: TaskDetails, calls: Mapping[str, str]) -> dict[str
 def _finished(
     task: TaskDetails, stored: Mapping[str, bytes], children: Mapping[str, Child]
 ) -> Iterator[Entry]:
-    """Also the sleeps: the present one may be stored as done."""
+    """Yields the entries of a task's finished calls, and of all its sleeps.
+
+    Unfinished sleeps are included because the current sleep may be stored like a finished step.
+    """
     open_sleeps = task.open_sleeps
     for name, end_at in own_sleeps(task).items():
         status: Status = "done" if name not in open_sleeps else "waiting" if task.is_sleeping else "open"

@@ -29,13 +29,13 @@ _CAUSES = {
     ConnectionRefusedError: "connection refused",
     ConnectionError: "connection lost",
 }
-"""The reason for each type of exception; subclasses come first."""
+"""The short reason that is reported for each type of exception; subclasses come first."""
 
 _INCIDENT_SERVICES = ("Jira", "Opsgenie", "Pager Duty")
 """Apprise's names of the services in which a message opens an incident."""
 
 _reasons: ContextVar[list[str]] = ContextVar("reasons")
-"""The failures that were observed while the current thread's notification was sent."""
+"""The reasons of the failures that occurred while the current thread sent its notification."""
 
 
 class Notification(TypedDict):
@@ -45,7 +45,7 @@ class Notification(TypedDict):
     title: str
     tone: str
     texts: list[str]
-    """The versions of its text, longest first."""
+    """Alternative versions of the message's body, the longest first."""
 
 
 def main(
@@ -76,7 +76,10 @@ def main(
 
 
 def send(notification: Notification) -> str | None:
-    """Returns None if the URL has accepted the message, and otherwise the reason, which may be empty."""
+    """Sends one notification.
+
+    Returns None if the URL has accepted the message, and otherwise the reason, which may be empty.
+    """
     reasons: list[str] = []
     _reasons.set(reasons)
     try:
@@ -108,7 +111,7 @@ def _notify(notification: Notification) -> bool:
 
 
 def _tone_for(plugin: Any, tone: str) -> str | None:
-    """The type with which to send a message; None if the service is not to get it."""
+    """Returns the Apprise type with which to send a message; None if the service must not get it."""
     if str(plugin.service_name) not in _INCIDENT_SERVICES:
         return tone
     if tone == "success" and getattr(plugin, "action", "new") in ("new", "trigger"):
@@ -117,7 +120,10 @@ def _tone_for(plugin: Any, tone: str) -> str | None:
 
 
 def _text_for(plugin: Any, notification: Notification) -> str:
-    """The longest text that fits the service's limit in bytes, with its escapes; or else the shortest."""
+    """Returns the longest version of the body that fits the service's size limit, or else the shortest.
+
+    The limit applies to the bytes of the title and the body after escaping.
+    """
     convert: Any = import_module("apprise.conversion").convert_between
 
     # in later versions of Apprise, a service may have several formats
@@ -130,7 +136,10 @@ def _text_for(plugin: Any, notification: Notification) -> str:
 
 
 def _observe_failures() -> None:
-    """Notes why requests fail. Apprise tells that only in the text of its log, which may quote the URL."""
+    """Installs hooks in requests and in Apprise's logger that record why a request has failed.
+
+    Apprise itself gives the reason only in the text of its log, which may quote the secret URL.
+    """
     import requests
 
     send_request = requests.Session.send
@@ -148,7 +157,7 @@ def _observe_failures() -> None:
 
 
 class _ExceptionObserver(logging.Handler):
-    """Notes the exception that a plug-in is handling while it logs."""
+    """Records the reason for the exception that an Apprise plug-in is handling when it logs."""
 
     def emit(self, record: logging.LogRecord) -> None:
         _note(_reason_of(sys.exception()))
@@ -160,7 +169,7 @@ def _note(reason: str) -> None:
 
 
 def _reason_of(error: BaseException | None) -> str:
-    """The reason for the first known exception in a chain; empty if there is none."""
+    """Returns a short reason for the first known exception in a chain; empty if there is none."""
     while error is not None:
         if isinstance(error, smtplib.SMTPResponseException):
             return f"SMTP status {error.smtp_code}"

@@ -24,12 +24,15 @@ if TYPE_CHECKING:
 
 MAX_LINES = 20
 _SEND_S = PASS_S / 3
-"""A pass may send two messages, one of them about an outage."""
+"""The time limit for sending one message. A pass may send two, one of them about an outage."""
 _GRACE_S = 3.0
-"""The Apprise process keeps its time limit itself, and is killed if it has not exited this much later."""
+"""The Apprise process enforces its own time limit, and is killed if it runs this much longer."""
 
 _SYSTEM_CERTS = "pip_system_certs.wrapt_requests"
-"""Before version 5, importing it patches requests. Later versions use truststore."""
+"""The module of pip-system-certs that patches requests when it is imported.
+
+From version 5, that package uses truststore instead.
+"""
 
 _BOOT = """\
 import json, marshal, sys
@@ -41,16 +44,16 @@ main(*arguments)
 
 
 def send_test(config: Config) -> dict[int, str]:
-    """Sends a test message to every URL. Returns and raises as `deliver` does."""
+    """Sends a test message to every URL. The result and the errors are those of `deliver`."""
     positions = range(len(config.alert_urls))
     return deliver(config, dict.fromkeys(positions, compose_test(config)))
 
 
 def deliver(config: Config, messages: Mapping[int, Message]) -> dict[int, str]:
-    """Sends each message to the URL at its position, all at once.
+    """Sends messages concurrently; ``messages`` is keyed by the URL's position in ``alerts.to``.
 
-    Returns the positions of the URLs that have not accepted, each with a short reason such as ``HTTP status
-    404``, which may be empty. Raises ConfigError without Apprise.
+    Returns the positions of the URLs that have not accepted their message, each with a short reason such as
+    ``HTTP status 404``, which may be empty. Raises ConfigError if Apprise is not installed.
     """
     if not messages:
         return {}
@@ -64,7 +67,11 @@ def deliver(config: Config, messages: Mapping[int, Message]) -> dict[int, str]:
 
 
 def notification_for(config: Config, position: int, message: Message) -> Notification:
-    """A message for the URL at a position. Each text shows fewer lines, and counts the others."""
+    """Builds the notification for the URL at a position of ``alerts.to``.
+
+    It has several versions of the body. Each shows one line fewer than the previous, and counts the omitted
+    lines.
+    """
     footer = config.http.url if config.http and config.http.url else "For details: " + command("doctor")
     texts = []
     for shown in range(min(len(message.lines), MAX_LINES), 0, -1):
@@ -76,7 +83,7 @@ def notification_for(config: Config, position: int, message: Message) -> Notific
 
 
 def _run_apprise_process(notifications: Sequence[Notification]) -> list[str | None]:
-    """The result of `apprise_process.send` for each notification."""
+    """Sends notifications in a subprocess, and returns the result of `apprise_process.send` for each."""
     folders = [folder for folder in sys.path if isinstance(folder, str)]
     arguments = [notifications, _SEND_S, _certificate_hooks()]
     try:
@@ -98,7 +105,7 @@ def _run_apprise_process(notifications: Sequence[Notification]) -> list[str | No
 
 
 def _certificate_hooks() -> list[str]:
-    """The modules that make this process trust the system's certificates.
+    """Returns the names of the modules that make this process trust the system's certificates.
 
     The Apprise process must import them too.
     """
@@ -109,10 +116,10 @@ def _certificate_hooks() -> list[str]:
 
 
 def _apprise_process_code() -> CodeType:
-    """The code of the Apprise process, even if another version of chronosd is on disk by now.
+    """Returns the compiled code of `apprise_process`, as of the running version of chronosd.
 
-    See `chronosd.snapshot`. The snapshot has the code only until the module is imported, so no module imports
-    it.
+    Another version may be on disk by now, so the code comes from `chronosd.snapshot`. The snapshot drops a
+    module's code once it is imported, so no module may import `apprise_process`.
     """
     spec: Any = importlib.util.find_spec("chronosd.inspector.alerts.apprise_process")
     code: CodeType = spec.loader.get_code(spec.name)

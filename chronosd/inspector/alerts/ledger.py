@@ -1,7 +1,9 @@
-"""Decides which problems have begun, grown or ended, and when each URL is told.
+"""Decides which problems have begun, grown or ended, and when each URL gets a message.
 
-It does no I/O. Instants are unix seconds. Version 1.2 reads and rewrites a stored ledger, so every field that
-it does not know has a default.
+A problem's *news* is its latest change that is worth a message: "New", "Still" or "Ended". URLs are
+identified by their positions in ``alerts.to``, and instants are unix seconds. The module does no I/O.
+
+Version 1.2 reads and rewrites a stored ledger, so every field that it does not know has a default.
 """
 
 from __future__ import annotations
@@ -14,34 +16,50 @@ from typing import Literal, NamedTuple
 from chronosd.codes import row_of
 
 ENDED_AFTER = 3
-"""A problem has ended if so many passes in a row have not found it."""
+"""A problem has ended if this many passes in a row have not found it."""
 _REPEAT_S = 86_400.0
 _GROWTH = 10
-"""A reported problem hides further failures of its kind, so it is repeated after this growth."""
+"""A problem is reported again once its number of tasks has grown by this factor.
+
+Further failures of its kind would otherwise cause no message.
+"""
 _RETURNS, _CALM_S = 2, 8 * 3600.0
-"""A problem is recurring once it has returned so often, each time within this period of its end. It then ends
-only after it has been absent for the period. At any steady rhythm, that makes at most six messages a day."""
+"""A problem is recurring once it has returned `_RETURNS` times, each within `_CALM_S` of its end.
+
+A recurring problem ends only after it has been absent for `_CALM_S`. A problem that comes and goes at any
+steady rhythm thus causes at most six messages a day.
+"""
 _LASTING_S, _LASTING_FACTOR = 3600.0, 3
-"""A recurring problem is repeated once it lasts this long, and so many times its longest occurrence."""
+"""When a recurring problem is reported again.
+
+Its current occurrence must have lasted `_LASTING_S`, and `_LASTING_FACTOR` times as long as its longest
+earlier occurrence.
+"""
 _RETRY_S, _RETRY_SHARE = 60.0, 0.9
-"""The wait before news is sent again is this share of its age, which counts as a minute at least. That makes
-at most 14 attempts a day. A URL may report a failure although some of its recipients have the message."""
+"""The backoff for resending news: `_RETRY_SHARE` of its age, which counts as at least `_RETRY_S`.
+
+That makes at most 14 attempts a day. They must be few, because a URL may report a failure although some of
+its recipients have the message.
+"""
 _MAX_GENERAL = 40
-"""The supervisor keeps these problems between passes, and reads them from a pipe with room for 64 KB."""
+"""The most problems that `Ledger.without_queues` keeps.
+
+The supervisor stores them between passes, and reads them from a pipe with room for 64 KB.
+"""
 
 News = Literal["New", "Still", "Ended"]
 
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """A problem, without an error's text, an argument or a key."""
+    """A problem as a message reports it. It contains no error text, task argument or key."""
 
     code: str
     """The finding's code."""
     queue: str = ""
     kind: str = ""
     host: str = ""
-    """Not the daemon, whose name changes with each restart."""
+    """The host of the affected daemon. The daemon's own name would change with each restart."""
     count: int = 0
     """How many tasks have the problem; 0 if they were not counted."""
     is_estimate: bool = False
@@ -51,20 +69,20 @@ class Alert:
     """The id of one of the tasks. No message shows it: a producer may have chosen it."""
     pool: str = ""
     detail: str = ""
-    """A further fact, such as a backlog's main kind. Its change is no new problem."""
+    """A further fact, such as a backlog's main kind. The problem stays the same if this changes."""
     total: int = 0
-    """The size of the set in which the tasks were counted."""
+    """The size of the whole set, such as the dead letters, whose sample gave ``count``."""
     read: int = 0
-    """How many tasks of that set were read."""
+    """The size of the sample: how many of the ``total`` tasks were read."""
 
     @property
     def subject(self) -> tuple[str, ...]:
-        """What has the problem. A part is empty if the problem is not limited to one."""
+        """The affected queue, kind, host and pool. A part is empty if the problem is not limited to one."""
         return self.queue, self.kind, self.host, self.pool
 
     @property
     def name(self) -> tuple[str, ...]:
-        """Identifies the problem from one pass to the next."""
+        """The code and the subject, which identify the problem from one pass to the next."""
         return row_of(self.code).same_as or self.code, *self.subject
 
     def can_become(self, other: Alert) -> bool:
@@ -83,37 +101,40 @@ class Sighting(NamedTuple):
     alert: Alert
     at: float
     delay_s: float = 0.0
-    """For how long passes must find it before it is reported. If infinite, it only keeps a problem open."""
+    """For how long passes must keep finding the problem before it is reported.
+
+    If infinite, the sighting causes no message, and only keeps a reported problem from ending.
+    """
     is_certain: bool = False
-    """Whether it needs no second check."""
+    """Whether the problem may be reported before a second pass has confirmed it."""
 
 
 @dataclass(slots=True)
 class Entry:
-    """What is known and has been said of one problem."""
+    """The ledger's record of one problem: when it was seen, and what was reported about it."""
 
     alert: Alert
     at: float
-    """When its ``news`` arose; without news, when it was first seen."""
+    """When the ``news`` arose; without news, when the problem was first seen."""
     news: News | None = None
-    """The last thing that was to be said of it; None until it is reported."""
+    """The latest news of the problem, whether or not it was delivered; None until it is reported."""
     count: int = 0
-    """Its count at that time; an estimate, if it had outgrown the sample."""
+    """The problem's `estimate` of affected tasks when the news arose."""
     missed: int = 0
-    """How many passes in a row have not found it."""
+    """How many passes in a row have not found the problem."""
     untold: list[int] = field(default_factory=list)
     """The positions of the URLs that have not accepted the news yet."""
     total: int = 0
-    """Its `Alert.total` when the news arose."""
+    """The problem's `Alert.total` when the news arose."""
     first_seen_at: float = 0.0
-    """When its latest occurrence began."""
+    """When the problem's latest occurrence began."""
     last_seen_at: float = 0.0
     returns: int = 0
-    """How many times in a row it has begun again soon after its end."""
+    """How many times in a row the problem has begun again soon after its end."""
     retry_at: float = 0.0
     """When the news is next sent to the URLs that have not accepted it."""
     longest_s: float = 0.0
-    """The length of its longest earlier occurrence, since it became recurring."""
+    """The length of the problem's longest earlier occurrence, since it became recurring."""
 
     @property
     def is_open(self) -> bool:
@@ -122,19 +143,23 @@ class Entry:
 
     @property
     def is_recurring(self) -> bool:
-        """Whether it has returned so often that it stays open between its occurrences."""
+        """Whether the problem has returned so often that it stays open between its occurrences."""
         return self.returns >= _RETURNS
 
     @property
     def has_become_lasting(self) -> bool:
-        """Whether a recurring problem has returned without news, and now stays unusually long."""
+        """Whether the current occurrence of a recurring problem is unreported, and unusually long."""
         usual_s = max(_LASTING_S, _LASTING_FACTOR * self.longest_s)
         is_untold = self.is_recurring and self.at < self.first_seen_at
         return is_untold and self.last_seen_at - self.first_seen_at >= usual_s
 
     @property
     def estimate(self) -> int:
-        """How many tasks have the problem. Beyond the sample, it has its share of the set's growth."""
+        """The estimated number of tasks that have the problem.
+
+        If the set is larger than the sample, the problem is assumed to have the same share of the set's
+        growth as it has of the sample.
+        """
         alert = self.alert
         if alert.total <= alert.read or not alert.read or not self.is_open:
             return alert.count
@@ -142,7 +167,7 @@ class Entry:
         return max(alert.count, round(self.count + share * (alert.total - self.total)))
 
     def is_due(self, now: float) -> bool:
-        """Whether its news may be sent now to the URLs that have not accepted it."""
+        """Whether the news may be sent now to the URLs that have not accepted it."""
         return not self.at <= now < self.retry_at  # the clock may have been set back
 
 
@@ -151,23 +176,23 @@ class Ending:
     """A problem that has ended recently."""
 
     name: tuple[str, ...]
-    """Its `Alert.name`: the code, the queue, and the rest of its subject."""
+    """The problem's `Alert.name`: the code, the queue, and the rest of its subject."""
     at: float
     returns: int
 
 
 @dataclass(slots=True)
 class Ledger:
-    """The current problems, and the ended problems of which a URL has yet to be told."""
+    """The current problems, and the ended problems whose end some URL has yet to receive."""
 
     entries: list[Entry] = field(default_factory=list)
     endings: list[Ending] = field(default_factory=list)
 
     def advance(self, sightings: Iterable[Sighting], now: float, urls: int, *, is_partial: bool) -> None:
-        """Takes in the result of a pass.
+        """Updates the ledger with the problems that a pass has found.
 
         Args:
-            urls: how many there are.
+            urls: the number of URLs in ``alerts.to``.
             is_partial: a part of Redis could not be read, so the absence of a problem proves nothing.
         """
         found = {sighting.alert.name: sighting for sighting in sightings}
@@ -186,7 +211,10 @@ class Ledger:
         self.entries = [entry for name, entry in entries.items() if name in found or _is_needed(entry, now)]
 
     def _note_absence(self, entry: Entry, present: Collection[Entry], now: float, urls: int) -> None:
-        """Ends a problem that stays absent: in silence, if it was an event or has only changed its form."""
+        """Counts a pass that has not found a problem, and ends the problem if it stays absent.
+
+        The end causes no message if the problem was a one-time event, or has turned into a related problem.
+        """
         entry.missed += 1
         entry.last_seen_at = entry.last_seen_at or now  # version 1.2 does not store it
         if entry.missed < ENDED_AFTER or (entry.is_recurring and now - entry.last_seen_at < _CALM_S):
@@ -200,7 +228,7 @@ class Ledger:
             return  # until the later form is reported, or is gone too
         is_event = row_of(entry.alert.code).is_event
         if is_event and entry.untold and now - entry.at < _REPEAT_S:
-            return  # no "Ended" would tell those URLs of it
+            return  # an event gets no "Ended" message, so those URLs would never learn of it
         self._announce(entry, "Ended", now, 0 if later_forms or is_event else urls)
 
     def _announce(self, entry: Entry, news: News, now: float, urls: int) -> None:
@@ -217,13 +245,16 @@ class Ledger:
         self.entries = [entry for entry in self.entries if entry.alert.code not in codes]
 
     def without_queues(self) -> Ledger:
-        """The problems of the server and the daemons, which outlast a loss of Redis's data."""
+        """Returns a ledger with only the problems of the server and the daemons, up to `_MAX_GENERAL`.
+
+        Unlike the problems of queues, they outlast a loss of Redis's data.
+        """
         entries = [entry for entry in self.entries if not entry.alert.queue]
         endings = [ending for ending in self.endings if not any(ending.name[1:2])]
         return Ledger(entries[:_MAX_GENERAL], endings[:_MAX_GENERAL])
 
     def due(self, now: float) -> dict[int, list[Entry]]:
-        """The news to send now, by the position of the URL."""
+        """Returns the entries whose news must be sent now, keyed by the position of the URL."""
         due: dict[int, list[Entry]] = {}
         for entry in self.entries:
             if entry.is_due(now):
@@ -243,12 +274,12 @@ class Ledger:
 
     @property
     def untold(self) -> set[int]:
-        """The positions of the URLs that have news."""
+        """The positions of the URLs that have yet to accept some news."""
         return {url for entry in self.entries for url in entry.untold}
 
 
 def _news(entry: Entry, sighting: Sighting) -> News | None:
-    """Updates the entry of a problem that was found, and returns what is to be said of it."""
+    """Updates the entry of a problem that was found, and returns the news to send, if any."""
     if entry.is_recurring and entry.missed >= ENDED_AFTER:
         entry.longest_s = max(entry.longest_s, entry.last_seen_at - entry.first_seen_at)
         entry.first_seen_at = sighting.at

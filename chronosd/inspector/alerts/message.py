@@ -1,4 +1,4 @@
-"""Words a message."""
+"""Composes the title and the lines of an alert message."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Message(NamedTuple):
 
 
 def compose(config: Config, entries: Sequence[Entry]) -> Message:
-    """The message with the news of these entries."""
+    """Returns a message with one line for the news of each ledger entry."""
     entries = sorted(entries, key=lambda entry: (entry.news == "Ended", bool(entry.alert.queue)))
     lines = [_line(entry) for entry in entries]
     ended = Counter(entry.news for entry in entries)["Ended"]
@@ -40,12 +40,15 @@ def compose(config: Config, entries: Sequence[Entry]) -> Message:
 
 
 def compose_test(config: Config) -> Message:
-    """The message of ``doctor --alert``."""
+    """Returns the test message that ``doctor --alert`` sends."""
     return Message(_title(config, "test"), ["This is a test. Alerts will arrive here."], "info")
 
 
 def _title(config: Config, summary: str) -> str:
-    """Names the sending host, because the stages of one application often share a namespace."""
+    """Returns a message's title, which names the namespace and the sending host.
+
+    The host is needed because staging and production often use the same namespace.
+    """
     sender = f"chronosd {without_markup(config.namespace)} on {without_markup(socket.gethostname())}"
     return f"{config.title}: {summary} ({sender})" if config.title else f"{sender}: {summary}"
 
@@ -70,9 +73,10 @@ def _count(entry: Entry) -> str:
 
 
 def without_markup(name: str) -> str:
-    """A name that no chat reads as a mention or as markup: producers choose the names of kinds and queues.
+    """Returns a name in a form that no chat reads as a mention or as markup.
 
-    Punctuation becomes its full-width form, which looks alike.
+    Producers choose the names of kinds and queues, so those may contain anything. Punctuation becomes its
+    full-width form, which looks alike, and a long name is shortened.
     """
     printable = "".join(letter if letter.isprintable() else "?" for letter in shortened(name, _MAX_NAME))
     return _MARKUP.sub(lambda mark: chr(ord(mark[0]) + _TO_FULL_WIDTH), printable)

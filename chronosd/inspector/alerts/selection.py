@@ -1,7 +1,7 @@
 """Chooses the findings that are worth a message, and turns them into alerts.
 
-:mod:`chronosd.codes` decides that. A finding's text may quote the application, so an alert takes only its
-code, its names and its count.
+The table in :mod:`chronosd.codes` says which findings are reported, and when. A finding's text may quote the
+application's data, so an alert takes only facts such as the code, the names and the count.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from chronosd.ipc.control_client import DaemonStatus
 _HOUR_S = 3600.0
 
 _SUBTASK = re.compile(r"\btask ([0-9a-f-]{36}:\S+) failed: ")
-"""How the error of a parent names its failed subtask."""
+"""Matches the id of a failed subtask in the error of its parent."""
 _QUALIFIED_TYPE = re.compile(
     r"[a-z_]\w{0,39}\.(?:(?:\w{1,40}|<locals>)\.){0,6}(?:[A-Z][A-Za-z0-9]{1,59}|[a-z]{0,9}error)", re.ASCII
 )
 
 
 class _Failure(NamedTuple):
-    """What an alert needs of a dead letter. Whole tasks of many queues would take too much memory."""
+    """The facts of a dead letter that an alert needs. Whole tasks would take too much memory."""
 
     queue: str
     kind: str
@@ -55,7 +55,7 @@ class _Failure(NamedTuple):
 
 
 def own_alerts(measures: DaemonStatus, name_of: NameOf) -> list[Alert]:
-    """The problems that only a daemon itself can see, such as a blocked event loop."""
+    """Returns the problems that only a daemon itself can see, such as a blocked event loop."""
     findings = (found for found in daemon_findings(measures, name_of) if found.code not in PUBLISHED)
     return _merged(
         _alert_of(replace(finding, daemon=measures["name"])) for finding in findings if is_alerted(finding)
@@ -63,7 +63,10 @@ def own_alerts(measures: DaemonStatus, name_of: NameOf) -> list[Alert]:
 
 
 def failed_pass_of(daemon: str) -> Alert:
-    """The problem that a daemon's passes fail. Both that daemon and the sender may find it."""
+    """Returns the alert that says that a daemon's passes fail.
+
+    Both that daemon and the sender may find this problem.
+    """
     return Alert("alerts-failed", host=daemon.rpartition("-")[0])
 
 
@@ -74,7 +77,7 @@ def shared_sightings(
     expected: Expected,
     now: float,
 ) -> Operation[list[Sighting]]:
-    """The problems among the ``findings`` of an examination. Raises BrokerError."""
+    """Returns the problems to report among the ``findings`` of an examination. Raises BrokerError."""
     alerts = yield from _dead_letters(namespace, findings)
     delays_s: dict[tuple[str, ...], float] = {}
     for finding in _chosen(findings, daemons, now):
@@ -95,8 +98,11 @@ def shared_sightings(
 
 
 def unread_alerts(namespace: Namespace, ledger: Ledger, found: Iterable[Alert]) -> Operation[list[Alert]]:
-    """The current problems that were not ``found`` only because other tasks have displaced theirs from
-    doctor's sample. Raises BrokerError."""
+    """Returns the ledger's problems that still exist, although this pass has not ``found`` them.
+
+    Doctor reads only a sample of a queue's failed tasks, and other tasks may have displaced those of a
+    problem from it. Raises BrokerError.
+    """
     names = {alert.name for alert in found}
     absent = [
         entry.alert
@@ -111,8 +117,8 @@ def unread_alerts(namespace: Namespace, ledger: Ledger, found: Iterable[Alert]) 
 
 
 def _chosen(findings: Sequence[Finding], daemons: Iterable[Daemon], now: float) -> Iterator[Finding]:
-    """The findings that alerts report, except dead letters."""
-    # an examination names only the first few daemons with a problem
+    """Returns the findings that alerts report, except those about new dead letters."""
+    # an examination names only the first few daemons with a problem, so each daemon is checked again below
     current = [
         finding
         for finding in without_held_backlogs(findings)
@@ -123,9 +129,10 @@ def _chosen(findings: Sequence[Finding], daemons: Iterable[Daemon], now: float) 
 
 
 def _delay_s(finding: Finding, expected: Expected) -> float | None:
-    """The `Sighting.delay_s` of a finding; None if it is no problem for alerts.
+    """Returns the `Sighting.delay_s` for a finding; None if the finding must cause no alert.
 
-    Doctor reports a queue before its ``wait``, for example if no worker serves it.
+    Doctor may report a queue before its tasks have waited for ``alerts.wait``, for example if no worker
+    serves it. Alerts apply that limit here.
     """
     row = row_of(finding.code)
     if expected.config and expected.config.alerts and finding.code in expected.config.alerts.ignore:
@@ -139,11 +146,13 @@ def _delay_s(finding: Finding, expected: Expected) -> float | None:
         return limit_s
     if finding.waited_s > limit_s:
         return 0.0
-    return math.inf if row.when is When.AFTER_HOUR else None  # a pause does not end the backlog in it
+    # inf: pausing a queue does not end the alert about its backlog
+    return math.inf if row.when is When.AFTER_HOUR else None
 
 
 def _alert_of(finding: Finding) -> Alert:
-    has_one_kind = len(finding.kinds) == 1 and finding.code != "behind"  # whose kind may come and go
+    # a backlog's kind may change between passes
+    has_one_kind = len(finding.kinds) == 1 and finding.code != "behind"
     return Alert(
         "failing" if finding.code == "retrying" else finding.code,  # version 1.2 knows only that name
         queue="" if finding.code == "redis-unavailable" else finding.queue,  # one node may have many queues
@@ -159,7 +168,10 @@ def _alert_of(finding: Finding) -> Alert:
 
 
 def _with_total(namespace: Namespace, alert: Alert) -> Operation[Alert]:
-    """Adds the size of the set whose sample was counted, so that growth beyond the sample shows."""
+    """Returns an alert with its ``total`` and ``read`` filled in, if its count comes from a sample.
+
+    They let the ledger notice growth beyond the sample.
+    """
     state = row_of(alert.code).counted_in
     if state is None:
         return alert
@@ -168,7 +180,7 @@ def _with_total(namespace: Namespace, alert: Alert) -> Operation[Alert]:
 
 
 def _merged(alerts: Iterable[Alert]) -> list[Alert]:
-    """One alert for each name, with the sum of the counts."""
+    """Merges the alerts that have the same `Alert.name`, and adds up their counts."""
     by_name: defaultdict[tuple[str, ...], list[Alert]] = defaultdict(list)
     for alert in alerts:
         by_name[alert.name].append(alert)
@@ -183,7 +195,8 @@ def _merged(alerts: Iterable[Alert]) -> list[Alert]:
 
 
 def _dead_letters(namespace: Namespace, findings: Sequence[Finding]) -> Operation[list[Alert]]:
-    """One alert for each queue and kind. It reads the tasks again, because findings group them by error."""
+    """Returns one alert for each queue and kind that has new dead letters."""
+    # The tasks are read again, because findings group them by error, not by kind.
     poison = {(found.queue, kind) for found in findings if found.code == "poison" for kind in found.kinds}
     queues = [
         *dict.fromkeys(found.queue for found in findings if found.code in ("new-dead-letters", "poison"))
@@ -228,9 +241,9 @@ def _failures(queue: QueueKeys) -> Operation[list[_Failure]]:
 
 
 def exception_in(error: str) -> str:
-    """The type of the exception with which an error begins; empty if it may begin with anything else.
+    """Returns the exception type with which an error's text begins; empty if it may be other text.
 
-    The error of `SkipRetry`, or of a handler in Go, is only the application's text.
+    For example, the error of `SkipRetry`, or of a handler in Go, consists only of the application's text.
     """
     name = error.partition(": ")[0]
     built_in = getattr(builtins, name, None)
@@ -239,7 +252,10 @@ def exception_in(error: str) -> str:
 
 
 def is_in_a_module(exception: str, pythonpath: Sequence[str]) -> bool:
-    """False for text that only looks like a qualified type, such as ``anna.Schmidt``. Imports nothing."""
+    """Whether an exception's name is unqualified, or begins with a package that exists.
+
+    That rules out text that only looks like a qualified type, such as ``anna.Schmidt``. Nothing is imported.
+    """
     package, is_qualified, _ = exception.partition(".")
     if not is_qualified or package in sys.modules:
         return True

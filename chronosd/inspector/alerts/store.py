@@ -31,7 +31,7 @@ _KEPT_S = 7 * 86_400
 
 @dataclass(slots=True)
 class Shared:
-    """The contents of the hash. Instants are unix seconds by the server's clock."""
+    """The contents of the hash `Namespace.alerts`. Instants are unix seconds by the server's clock."""
 
     now: float
     sender: str
@@ -39,11 +39,14 @@ class Shared:
     daemons: dict[str, tuple[float, list[Alert]]] = field(default_factory=dict)
     """For each daemon with alerts, the time of its last pass and its own problems."""
     has_ledger: bool = False
-    """False if none is stored, as after a loss of the data."""
+    """Whether the hash has a ledger. It has none after a loss of the data, for example."""
 
     @property
     def backup_sender(self) -> str:
-        """The daemon that repeats the report of an outage. The sender's host may fail together with Redis."""
+        """The name of the daemon that also reports a long outage of Redis; empty if there is no other.
+
+        The sender's host may fail together with Redis, so a daemon of another host is preferred.
+        """
         host = self.sender.rpartition("-")[0]
         others = self.daemons.keys() - {self.sender}
         return min(others, key=lambda name: (name.rpartition("-")[0] == host, name), default="")
@@ -52,18 +55,21 @@ class Shared:
 def take_alerts(
     namespace: Namespace, daemon: str, own: Sequence[Alert], lease_s: float, running: Collection[str]
 ) -> Command[Shared]:
-    """Stores a daemon's own problems, makes it the sender unless one of ``running`` is, then reads all."""
+    """Stores a daemon's own problems in the hash of alerts, and reads the whole hash.
+
+    The daemon becomes the sender, unless another daemon in ``running`` holds the sender's lease.
+    """
     args = [daemon, orjson.dumps(own), math.ceil(lease_s * 1000), _KEPT_S, *running]
     return call("take_alerts", (namespace.alerts,), args, _shared)
 
 
 def store_ledger(namespace: Namespace, ledger: Ledger) -> Command[Any]:
-    """Replaces the ledger. Only the sender may."""
+    """Replaces the stored ledger. Only the sender may call this."""
     return redis_command("HSET", namespace.alerts, "ledger", orjson.dumps(ledger))
 
 
 def forget_daemons(namespace: Namespace, names: Collection[str]) -> Command[Any]:
-    """Deletes the problems of daemons that no longer report any."""
+    """Deletes the stored problems of the named daemons, which have ended or turned alerts off."""
     return redis_command("HDEL", namespace.alerts, *(_DAEMON + name for name in names))
 
 

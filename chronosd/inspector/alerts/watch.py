@@ -1,4 +1,4 @@
-"""One pass of one daemon."""
+"""Runs one pass of a daemon's alerts: checks for problems, and sends the messages that are due."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ from chronosd.ipc.control_client import DaemonStatus
 BACKUP_DELAY_S = 900.0
 """How long an outage of Redis lasts before the backup sender reports it too."""
 _FAILURE_DELAYS_S = {"sender": 0.0, "backup": BACKUP_DELAY_S, "other": 3600.0}
-"""When a daemon itself reports that its passes fail. The sender, on which it relies, may be gone."""
+"""How long a daemon's passes must fail before it reports that itself, keyed by its role.
+
+Even an ordinary daemon does so in the end, because the sender may be gone.
+"""
 
 _OUTAGE, _REFUSAL, _FAILED = "daemon-without-redis", "daemon-refused", "alerts-failed"
 
@@ -47,15 +50,21 @@ class _Memory:
     """What a daemon remembers from one pass to the next."""
 
     role: Literal["sender", "backup", "other"] = "sender"
-    """As of the last pass with Redis. Before the first, a second message is better than none."""
+    """The daemon's role in its last pass that reached Redis.
+
+    Until then it acts as the sender, because a duplicate message is better than none.
+    """
     outage_since: float | None = None
     """Since when its passes have been failing, for any reason."""
     outage: Ledger = field(default_factory=Ledger)
-    """What it has said of that."""
+    """The ledger of what this daemon has reported about its failing passes."""
     general: Ledger = field(default_factory=Ledger)
-    """A part of the shared ledger, in case Redis loses it. Otherwise each flush would repeat all messages."""
+    """A copy of the shared ledger's problems that concern no queue, in case Redis loses its data.
+
+    Without the copy, each flush would repeat their messages.
+    """
     refusals: dict[int, str] = field(default_factory=dict)
-    """Why each URL has last refused a message."""
+    """The reason why each URL has last refused a message, keyed by the URL's position."""
     untold: list[int] = field(default_factory=list)
     """`Ledger.untold` of the shared ledger, as of the last pass with Redis."""
     has_valid_urls: bool = False
@@ -66,12 +75,18 @@ class _PassFailure(NamedTuple):
 
     alert: Alert
     error: str = ""
-    """For the status and the log, if the cause may lie in this daemon; empty for an outage of Redis."""
+    """The text for the daemon's status and log, if the cause may lie in this daemon.
+
+    It is empty if Redis is down or refuses commands.
+    """
     is_certain: bool = False
 
 
 def run_pass(spec: PassSpec) -> PassReport:
-    """Checks for problems, and sends the messages that are due. Raises ConfigError without Apprise."""
+    """Checks for problems, and sends the messages that are due.
+
+    Raises ConfigError if Apprise is not installed.
+    """
     assert spec.config.alerts is not None
     return _Pass(spec, spec.config.alerts).run()
 
@@ -80,13 +95,13 @@ class _Pass:
     def __init__(self, spec: PassSpec, alerts: AlertsConfig) -> None:
         self._spec, self._config, self._alerts = spec, spec.config, alerts
         self._memory = TypeAdapter(_Memory).validate_python(spec.memory)
-        # through JSON, as from the control socket
+        # converted through JSON, so that it has the same types as a status from the control socket
         self._measures = DaemonStatus(json.loads(json.dumps(spec.measures)))
         self._name: str = spec.measures["name"]
         self._failed = failed_pass_of(self._name)
         self._urls = len(alerts.to)
         self._lease_s = alerts.every + 2 * PASS_S
-        """Outlasts a pass that hangs, and the wait for the next."""
+        """The length of the sender's lease, which outlasts a hanging pass and the wait for the next."""
         self._sent: list[str] = []
 
     def run(self) -> PassReport:
@@ -107,14 +122,14 @@ class _Pass:
         return PassReport(asdict(memory), list(dict.fromkeys(self._sent)), error, failure)
 
     def _check_in_redis(self) -> _PassFailure | None:
-        """Does the pass's work in Redis. Returns what has prevented that, if anything."""
+        """Does the part of the pass that needs Redis. Returns why that has failed; None on success."""
         try:
             with self._connect() as inspector:
                 self._use_redis(inspector)
         except LoginRejected:
             error = "cannot look for problems: Redis has rejected the login"
             return _PassFailure(Alert(_REFUSAL, detail="wrong user or password"), error)
-        except NoPassword as error:  # a provider may fail once
+        except NoPassword as error:  # a password provider may fail just once
             return _PassFailure(self._failed, f"cannot look for problems: {error}")
         except BrokerRefused as error:
             return _PassFailure(
@@ -122,7 +137,7 @@ class _Pass:
             )
         except BrokerError:
             return _PassFailure(Alert(_OUTAGE))
-        except Exception as error:  # such as a missing password file; silence would pass for health
+        except Exception as error:  # such as a missing password file; without a message, all would seem well
             return _PassFailure(self._failed, f"cannot look for problems: {describe(error)}", is_certain=True)
         return None
 
@@ -158,8 +173,8 @@ class _Pass:
         self._memory.general = shared.ledger.without_queues()
 
     def _gone(self, shared: Shared, running: Sequence[str]) -> list[str]:
-        """The daemons in the hash that have ended, or no longer have alerts."""
-        knows_daemons = self._name in running  # after an outage, they first have to reconnect
+        """Returns the daemons in the hash of alerts that have ended, or have turned alerts off."""
+        knows_daemons = self._name in running  # after an outage, the list is incomplete until they reconnect
         return [
             name
             for name, (at, _) in shared.daemons.items()
@@ -167,7 +182,10 @@ class _Pass:
         ]
 
     def _report(self, inspector: Inspector, shared: Shared, daemons: Sequence[Daemon]) -> None:
-        """Sends the news, and only then stores the ledger: a crash may repeat a message, but loses none."""
+        """Examines Redis as the sender, sends the news of all problems, and stores the ledger.
+
+        The ledger is stored last, so a crash may repeat a message, but loses none.
+        """
         runner, namespace = inspector.core.sender.runner, inspector.core.namespace
         expected = Expected.of(self._config)
         findings = inspector.examine(expected=expected).findings
@@ -184,7 +202,7 @@ class _Pass:
         runner.run(store_ledger(namespace, shared.ledger))
 
     def _report_pass_failure(self, pass_failure: _PassFailure | None, now: float) -> None:
-        """Reports, without Redis, that passes fail or work again."""
+        """Reports that this daemon's passes fail, or work again. It needs no Redis."""
         memory, sightings = self._memory, []
         has_lasted = now - (memory.outage_since or now) >= _FAILURE_DELAYS_S[memory.role]
         if pass_failure and has_lasted and (memory.role != "other" or pass_failure.alert.code == _FAILED):
@@ -192,7 +210,7 @@ class _Pass:
         self._tell(memory.outage, sightings, now, is_partial=bool(pass_failure) and not sightings)
 
     def _tell(self, ledger: Ledger, sightings: Iterable[Sighting], now: float, *, is_partial: bool) -> None:
-        """Advances a ledger, and sends the news that is due."""
+        """Updates a ledger with the sightings, and sends the news that is due."""
         ignored = self._alerts.ignore
         ledger.forget(ignored)
         heeded = [seen for seen in sightings if seen.alert.code not in ignored]
@@ -205,7 +223,8 @@ class _Pass:
             self._sent += next((messages[url].lines[:MAX_LINES] for url in accepted), [])
 
     def _url_problem(self) -> str:
-        """A daemon may start without ``check``. A reload checks the URLs itself."""
+        """Returns the first problem with the URLs of ``alerts.to``; empty if they are valid."""
+        # A daemon may have started without `chronosd check`. A reload checks the URLs itself.
         try:
             if not self._memory.has_valid_urls:
                 check_urls(self._config)

@@ -12,18 +12,22 @@ from chronosd.inspector.doctor.finding import Finding
 from chronosd.inspector.waiting import end_wait_for
 
 _OUTAGE_S = 300.0
-"""A longer wait is an error. The supplied rule has the same limit."""
+"""A daemon's wait for a task is an error beyond this time, as in the supplied Prometheus rule."""
 
 
 def awaited_findings(status: Mapping[str, Any]) -> list[Finding]:
-    """A finding for each awaited task in a daemon's status. Other versions have none, or further keys."""
+    """Returns a finding for each task that keeps a daemon's new workers from starting."""
+    # The status of another version may lack `awaited_tasks`, or have further keys in each task.
     names = [field.name for field in fields(AwaitedTask)]
     tasks = (AwaitedTask(*(task[name] for name in names)) for task in status.get("awaited_tasks", ()))
     return [awaited_finding(task) for task in tasks]
 
 
 def awaited_finding(task: AwaitedTask, daemon: str = "the daemon") -> Finding:
-    """``daemon`` is how the sentence refers to the daemon that waits."""
+    """Returns the finding for a running task that delays a reload or the replacement of a worker.
+
+    ``daemon`` is the phrase with which the finding's text refers to the daemon.
+    """
     subject = f"this task of kind {task.kind!r}" if task.id else "a task"
     wait = f"has waited {span(task.awaited_s)} for {subject}, which started {span(task.running_s)} ago"
     remedy, is_error = end_wait_for(task), task.awaited_s > _OUTAGE_S

@@ -1,14 +1,15 @@
 """Reads every task and checks that it is in exactly one location, while daemons keep working.
 
-An accepted task is in one location, its state says in which, and the worker that runs it owns the entry that
-its hash names. The keys are read in pages (SCAN and its like, never KEYS or a whole set), and tasks move
-meanwhile: one that moves from a part still to be read to a part already read is seen nowhere. So the first
-reading only finds suspects. Each is checked again by one script, during which nothing moves, and reported
-only if it is wrong there.
+A sound task is in one location, and its state names that location. If it is running, its worker owns the
+entry that the task's hash names.
 
-A stream cannot be searched by task, so "nowhere" takes another reading: the stream is read once more, and the
-last check also searches the entries that were added behind the end of that reading. Entries are only ever
-added at the end, so one of the two meets the task's entry if there is one.
+The keys are read in pages (SCAN and its like, never KEYS or a whole set), and tasks move meanwhile. A task
+that moves from an unread part to a part already read is seen nowhere, so the first reading only finds
+*suspects*. An atomic script checks each suspect again, and only what is still wrong then is reported.
+
+A stream cannot be searched by task id, so the stream is read once more for the tasks that were seen nowhere.
+The last check also searches the entries that were added after that reading. Entries are only added at the
+end, so one of these two searches finds the task's entry if there is one.
 """
 
 from __future__ import annotations
@@ -42,18 +43,20 @@ from chronosd.inspector.doctor.tasks import unknown_kinds
 from chronosd.task import FINAL_SETS, SET_STATES, WAITING_SETS, State
 
 _UNSTARTED_S = 20.0
-"""A blocking read delivers a task before its worker marks it as started. If the worker never got the reply,
-its heartbeat requeues the task after 5 s: an entry that is still not started after this time has no
-worker."""
+"""A fetched entry that has not been started after this time has no worker.
+
+A blocking read delivers a task before its worker marks it as started. If the worker never got the reply, its
+heartbeat requeues the task after 5 s.
+"""
 
 _GO_CONSUMER = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _STATES = {int(state): state for state in State}
 
 Entries = dict[bytes, list[bytes]]
-"""By task id: the stream entries that name it."""
+"""The ids of the stream entries that name each task, keyed by task id."""
 
 _TOGETHER = 100
-"""The fewest tasks of a queue that are worth a round trip while more may be found."""
+"""How many scanned tasks of a queue are collected before they are checked in one round trip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,25 +65,30 @@ class Entry:
 
     id: str
     kind: str
-    """``waiting``; ``pending`` for a consumer; ``deleted``: pending, but no longer in the stream; ``acked``:
-    acknowledged, but still in the stream, where no worker is given it again."""
+    """The entry's status in the consumer group.
+
+    - ``waiting``: not delivered yet.
+    - ``pending``: held by a consumer.
+    - ``deleted``: held by a consumer, but deleted from the stream.
+    - ``acked``: acknowledged but still in the stream, so no worker will receive it again.
+    """
     consumer: str = ""
     idle_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """What is stored of one task."""
+    """What Redis stores of one task: its hash, and the sets and stream entries that list it."""
 
     task_id: bytes
     key_type: str
     msg: bytes | None
-    """None if it was not asked for, or is too long for a common reply."""
+    """The encoded message; None if it was not asked for, or is too long for a batched reply."""
     size: int
-    """Bytes of its message; 0 if it has none."""
+    """The size of the task's message in bytes; 0 if it has none."""
     state: State | None
     sid: str
-    """The entry that its hash names as its run."""
+    """The id of the stream entry that the task's hash names as its current run."""
     has_unknown_kind: bool
     sets: tuple[State, ...]
     entries: tuple[Entry, ...]
@@ -95,12 +103,12 @@ class Facts:
 
     @property
     def live_entries(self) -> list[Entry]:
-        """Those that a worker has or will get."""
+        """The task's entries that a worker holds or will receive."""
         return [entry for entry in self.entries if entry.kind != "acked"]
 
     @property
     def location_count(self) -> int:
-        """The number of locations that it is in: 1 is right."""
+        """The number of sets and live entries that list the task, which should be 1."""
         return len(self.sets) + len(self.live_entries)
 
 
@@ -111,11 +119,11 @@ def read_locations(
     with_messages: bool = False,
     after: str = "",
 ) -> Command[list[Facts]]:
-    """What is stored of up to 500 tasks, all at one instant.
+    """Reads the `Facts` of up to 500 tasks atomically.
 
     Args:
         ids: for each task, stream entries that may name it; the one in its hash is checked anyway.
-        after: also search the stream for the tasks, from behind this entry.
+        after: also search the stream's entries after this one for the tasks.
     """
     args: list[Any] = [GROUP, queue.task_prefix, BATCH_BYTES if with_messages else 0, after]
     for task_id, entries in ids.items():
@@ -146,7 +154,7 @@ def _facts(task_id: bytes, row: Sequence[Any]) -> Facts:
 
 
 def misplaced(queue: QueueKeys, facts: Facts) -> list[Finding]:
-    """What is wrong with a task's location; empty if it is in exactly one, and its hash agrees."""
+    """Returns the findings about a task's location; none if it has one that agrees with its state."""
     return [replace(finding, queue=queue.name, task_id=facts.name) for finding in _misplaced(queue, facts)]
 
 
@@ -175,7 +183,7 @@ def _misplaced(queue: QueueKeys, facts: Facts) -> Iterator[Finding]:
 
 
 def _without_message(queue: QueueKeys, facts: Facts) -> Iterator[Finding]:
-    """The task was deleted, and something of it is left."""
+    """Yields the findings for the remains of a deleted task: its entries, set members or hash."""
     for state in facts.sets:
         yield Finding(
             "no-task",
@@ -221,7 +229,8 @@ def _in_several(queue: QueueKeys, facts: Facts) -> Finding:
     where += [f"the stream as {entry.id} ({entry.kind})" for entry in facts.live_entries]
     waiting = [entry.id for entry in facts.entries if entry.kind == "waiting"]
     is_running = any(entry.kind in ("pending", "deleted") for entry in facts.entries)
-    # A run is kept before a waiting entry, an entry before a set, and of sets the one that its state names.
+    # The remedy keeps one location: a running entry, else a waiting entry, else the set that the task's state
+    # names.
     if is_running or waiting:
         keep, surplus_sets = State.ACTIVE if is_running else State.PENDING, facts.sets
     else:
@@ -287,7 +296,7 @@ class ConsistencyCheck:
     """Checks all tasks of a namespace: drive :meth:`walk`, then :meth:`verify`.
 
     Args:
-        queues: the known ones; more may be found.
+        queues: the names of the known queues; the walk may find more.
         kinds: the kinds that have a handler; None if that is unknown.
     """
 
@@ -298,14 +307,14 @@ class ConsistencyCheck:
         self._queues: dict[str, QueueKeys] = {name: namespace.queue(name) for name in queues}
         self._kinds = kinds
         self._entries: dict[str, Entries] = {}
-        """By queue: tasks that the stream names and whose hash has not been read."""
+        """The tasks that the stream names and whose hashes have not been read, keyed by queue."""
         self._read: dict[str, set[bytes]] = {}
-        """By queue: tasks whose hash has been read and which the stream did not name."""
+        """The tasks whose hashes have been read and which the stream did not name, keyed by queue."""
         self._suspects: dict[str, Entries] = {}
         self._unknown: dict[str, Counter[str]] = {}
         self._found: list[Finding] = []
         self._deleted_entries: dict[str, Finding] = {}
-        """By entry: those that are pending, but no longer in the stream."""
+        """The finding for each entry that a consumer holds but the stream lacks, keyed by entry id."""
         self.tasks = 0
         """How many tasks were read; a few may be missed or counted twice while daemons work."""
 
@@ -316,7 +325,7 @@ class ConsistencyCheck:
 
     @property
     def findings(self) -> list[Finding]:
-        """What is wrong; complete after :meth:`verify`."""
+        """The problems found so far; complete after :meth:`verify`."""
         unknown = [
             replace(finding, queue=queue)
             for queue, kinds in self._unknown.items()
@@ -338,7 +347,7 @@ class ConsistencyCheck:
                 yield from self._walk_set(queue, state)
 
     def verify(self) -> Operation[None]:
-        """Checks every suspect again, and keeps what is wrong. Raises BrokerError."""
+        """Checks every suspect again, and records a finding if it is still wrong. Raises BrokerError."""
         suspects, self._suspects = self._suspects, {}
         for name, entries in suspects.items():
             queue = self._queues[name]
@@ -367,10 +376,11 @@ class ConsistencyCheck:
         while True:
             (page,) = yield [redis_command("XPENDING", queue.stream, GROUP, start, "+", BATCH)]
             if isinstance(page, BrokerError):
-                return  # no stream or no group, which is a finding of the queue's
+                return  # no stream or no group, which the checks of the queue report
             there = yield [redis_command("XRANGE", queue.stream, row[0], row[0]) for row in page]
             gone = [row[0] for row, found in zip(page, there, strict=True) if found == []]
-            # In this order: an entry that was deleted before it was found pending does not come back.
+            # An entry may just have been acknowledged and deleted. It is lost only if it is still pending
+            # now.
             for rows in (yield [redis_command("XPENDING", queue.stream, GROUP, e, e, 1) for e in gone]):
                 if isinstance(rows, list) and rows:
                     entry, owner = text(rows[0][0]), text(rows[0][1])
@@ -385,7 +395,7 @@ class ConsistencyCheck:
         while True:
             (reply,) = yield [redis_command("ZSCAN", queue.set_of(state), cursor, "COUNT", BATCH)]
             if isinstance(reply, BrokerError):
-                return  # no sorted set, which is a finding of the queue's
+                return  # not a sorted set, which the checks of the queue report
             cursor, pairs = text(reply[0]), reply[1]
             yield from self._check_tasks(
                 queue, {task_id: [] for task_id in pairs[::2] if task_id not in read}
@@ -445,7 +455,10 @@ class ConsistencyCheck:
         return facts
 
     def _read_message(self, queue: QueueKeys, facts: Facts) -> Operation[None]:
-        """Checks the message. It stays the same while the task moves, so this needs no second check."""
+        """Checks that a task's message can be decoded, belongs to the task, and has a known kind.
+
+        The message stays the same while the task moves, so this needs no second check.
+        """
         if facts.state in (State.ARCHIVED, State.COMPLETED):
             return  # no worker will read it
         raw = yield from read_if_long(queue, facts.name, facts.msg, facts.size)
@@ -472,7 +485,10 @@ class ConsistencyCheck:
 
 
 def _search(queue: QueueKeys, wanted: Entries) -> Operation[str]:
-    """Reads the stream for entries that name a wanted task; returns the last entry that it read."""
+    """Adds the stream's entries that name a task in ``wanted`` to that task's list.
+
+    Returns the id of the last entry that it has read.
+    """
 
     def note(entry: bytes, task_id: bytes) -> None:
         if task_id in wanted and entry not in wanted[task_id]:
@@ -482,12 +498,15 @@ def _search(queue: QueueKeys, wanted: Entries) -> Operation[str]:
 
 
 def _read_stream(queue: QueueKeys, note: Callable[[bytes, bytes], None]) -> Operation[str]:
-    """Calls ``note`` with each entry and the id that it names, empty for none. Returns the last entry."""
+    """Calls ``note`` with the id of each stream entry and its task id, which may be empty.
+
+    Returns the id of the last entry.
+    """
     last = "0-0"
     while True:
         (page,) = yield [redis_command("XRANGE", queue.stream, "(" + last, "+", "COUNT", BATCH)]
         if isinstance(page, BrokerError):
-            return ""  # no stream, which is a finding of the queue's
+            return ""  # not a stream, which the checks of the queue report
         entries = [(entry, fields) for entry, fields in page if fields]
         for entry, fields in entries:
             note(entry, by_name(fields).get("task_id", b""))

@@ -29,14 +29,17 @@ class _Task(NamedTuple):
 
 
 class _Lead(NamedTuple):
-    """Where the wait for a child leads: to the tasks that block it, and to the children that those await."""
+    """The tasks that block a child, and the children for which those tasks wait in turn."""
 
     blockers: list[_Task]
     children: dict[str, _Task]
 
 
 def check_deadlocks(queue: QueueKeys, index: Index) -> Operation[list[Finding]]:
-    """Follows the waits of the sleeping tasks that block ordered keys. Raises BrokerUnavailable."""
+    """Returns a finding if a sleeping task that blocks an ordered key of the queue is deadlocked.
+
+    Raises BrokerUnavailable.
+    """
     to_follow = [_Task(queue.name, id_) for id_ in _sleeping_holders(index)]
     waits_for: dict[_Task, list[_Task]] = {}
     followed = set[str]()
@@ -75,7 +78,7 @@ def _field(namespace: Namespace, tasks: Sequence[_Task], name: str) -> Operation
 
 
 def _children(namespace: Namespace, tasks: Sequence[_Task]) -> Operation[dict[str, _Task]]:
-    """The ids of all children that the tasks wait for, each with its parent."""
+    """Returns the children for which the tasks wait, as a mapping from a child's id to its parent."""
     names = (Field.AWAITS, Field.AWAITS_ANY)
     keys = [namespace.queue(task.queue).task(task.id) for task in tasks]
     rows: list[list[bytes]] = yield from send_all([redis_command("HMGET", key, *names) for key in keys])
@@ -96,7 +99,11 @@ def _read_lead(namespace: Namespace, root: str, near: str) -> Operation[_Lead]:
 
 
 def _blockers(namespace: Namespace, root: str, near: str) -> Operation[list[_Task]]:
-    """The sleeping tasks of a child, and those that hold the ordered keys of its pending tasks."""
+    """Returns the tasks that keep a child from finishing.
+
+    These are the child's own tasks in the state ``retry``, and the tasks in that state that hold the ordered
+    keys of its pending tasks.
+    """
     if (record := (yield from find_record(namespace, root, [near]))) is None:
         return []
     states = (yield from read_record(namespace, record, is_brief=False)).facts.states

@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from chronosd.config.schema import Config
 
 _ANSWER_S = 3.0
-"""How long to wait for a daemon: it answers at once, or after a limited round trip to Redis."""
+"""How long to wait for a daemon's answer, which needs at most one short round trip to Redis."""
 
 Stacks = Mapping[tuple[str, str], str]
-"""By queue and task id."""
+"""The Python stack of each running task, keyed by queue and task id."""
 
 
 @dataclass(slots=True)
@@ -36,12 +36,12 @@ class LocalDaemons:
     """The answers of the daemons that run one configuration on this host."""
 
     answers: list[tuple[ControlClient, DaemonStatus]] = field(default_factory=list)
-    """The measures of each daemon that has answered."""
+    """Each daemon that has answered: its control client, and its status with its metrics."""
     unanswered: list[Finding] = field(default_factory=list)
 
     @classmethod
     def ask(cls, config: Config) -> LocalDaemons:
-        """Asks every daemon for its measures."""
+        """Asks each daemon of a configuration on this host for its status and metrics."""
         found = cls()
         client = ControlClient.find(str(config.path)) if config.path.exists() else ControlClient.of(config)
         for daemon in client.each_daemon():
@@ -67,7 +67,9 @@ class LocalDaemons:
                 self.answers.append((daemon, DaemonStatus(answer)))
 
     def unreached(self, config: Config, running: Collection[str]) -> list[Finding]:
-        """A warning if no daemon has answered, although Redis lists one of this host that may be hidden.
+        """Returns a warning if no daemon has answered, although Redis lists a daemon of this host.
+
+        It warns only if that daemon's control socket may be hidden by systemd's ``PrivateTmp``.
 
         Args:
             running: the names of the daemons of all hosts.
@@ -82,7 +84,7 @@ class LocalDaemons:
 
     @property
     def first(self) -> DaemonStatus | None:
-        """The measures of the first daemon; None if no daemon has answered."""
+        """The status and metrics of the first daemon; None if no daemon has answered."""
         return self.answers[0][1] if self.answers else None
 
     @property
@@ -96,7 +98,7 @@ class LocalDaemons:
         return [answer.get("name", "") for _, answer in self.answers]
 
     def findings(self, name_of: NameOf, known: Stacks | None = None) -> list[Finding]:
-        """What is wrong with the daemons; a finding about a stuck task has the task's stack.
+        """Returns the problems of the daemons; a finding about a stuck task has the task's stack.
 
         Args:
             known: stacks that need not be requested again. A request signals every worker and is logged.
@@ -116,7 +118,10 @@ class LocalDaemons:
 
 
 def combined(of_daemons: Sequence[Finding], examined: Iterable[Finding]) -> tuple[Finding, ...]:
-    """All findings, errors first. A task that is stuck now is not also reported for blocking earlier."""
+    """Merges the findings of the local daemons with those from Redis, errors first.
+
+    A task that a daemon reports as stuck is not also reported for having blocked an event loop earlier.
+    """
     stuck = {finding.task_id for finding in of_daemons if finding.task_id}
     others = [finding for finding in examined if finding.code != "blocking" or finding.task_id not in stuck]
     return ordered([*of_daemons, *others])
@@ -134,5 +139,5 @@ def _stacks(daemon: ControlClient, name_of: NameOf) -> Stacks:
         task_id, _ = names.get((task["queue"], task["entry"]), ("", ""))
         titles = f"Task {task_id} ", f"Thread handler-{task.get('thread')} ("
         own = [part for part in stack.split("\n\n") if part.startswith(titles)]
-        found[task["queue"], task_id] = "\n\n".join(own) or stack  # a blocked loop names no task
+        found[task["queue"], task_id] = "\n\n".join(own) or stack  # the stack of a blocked loop names no task
     return found

@@ -1,4 +1,7 @@
-"""Checks what daemons have counted and published, because it leaves no task in Redis to examine."""
+"""Checks the incidents that daemons have counted and published, such as discarded tasks.
+
+These incidents leave no task in Redis that doctor could examine.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +18,14 @@ from chronosd.wording import counted, shortened
 
 _MANY_CRASHES = 5
 _EXPIRED_SHARE = 0.05
-"""The supplied rules for Prometheus have the same two limits."""
+"""The share of a queue's attempts above which its expired tasks are reported.
+
+The supplied Prometheus rules have the same limit, and the same `_MANY_CRASHES`.
+"""
 
 
 def check_incidents(daemons: Sequence[Daemon]) -> list[Finding]:
-    """Finds the problems of the server and of queues, to which the counts of several daemons add up."""
+    """Returns findings about the server and the queues, from the combined counts of all daemons."""
     running = [daemon for daemon in daemons if daemon.state != "vanished"]
     return [
         *_data_lost(running),
@@ -31,7 +37,10 @@ def check_incidents(daemons: Sequence[Daemon]) -> list[Finding]:
 
 
 def incidents_of(daemon: Daemon) -> Iterator[Finding]:
-    """Finds the problems of one daemon. Each text continues a sentence that begins with the daemon."""
+    """Yields the findings about one daemon's incidents.
+
+    Each ``problem`` lacks its subject, as in "has lost 6 workers": the caller prepends the daemon's name.
+    """
     incidents = daemon.incidents
     if incidents.crashes > _MANY_CRASHES:
         yield Finding(
@@ -120,7 +129,8 @@ def _trimmed(daemons: Sequence[Daemon]) -> Iterator[Finding]:
 
 
 def _undelivered(daemons: Sequence[Daemon]) -> Iterator[Finding]:
-    """Every daemon knows that a URL has refused, but only the sender knows why, so its text is longest."""
+    """Yields a finding if a URL of ``alerts.to`` is invalid, or has refused a message."""
+    # Every daemon knows that a URL has refused, but only the sender knows why, so the longest text is used.
     if errors := [
         daemon.alert_error for daemon in daemons if daemon.alert_error and not daemon.alert_failure
     ]:

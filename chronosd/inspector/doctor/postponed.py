@@ -45,11 +45,10 @@ def check_postponed(
 
 
 def _postponed_s(task: ListedTask, attempts: Sequence[TaskAttempt], free_starts: int) -> float:
-    """The time from the first to the last of a task's latest consecutive postponements.
-
-    Only the newest attempts are stored. If all of them were postponed, their pace is applied to the number of
-    starts that used up no retry. Celery's postponements are not counted, so those date from the enqueue.
-    """
+    """Returns the time from the first to the last of a task's latest consecutive postponements."""
+    # Only the newest attempts are stored. If all of them were postponed, their pace is extrapolated to
+    # `free_starts`, the number of starts that used up no retry. That number omits Celery's postponements, so
+    # those are assumed to have begun at the enqueue.
     latest = list(takewhile(lambda attempt: attempt.outcome == "postponed", reversed(attempts)))
     if not latest:
         return 0.0

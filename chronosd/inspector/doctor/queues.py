@@ -33,30 +33,39 @@ from chronosd.task import SET_STATES, State
 from chronosd.wording import counted, did_you_mean
 
 _LATE_S = 10.0
-"""More than a busy forwarder is ever late."""
+"""A due task is overdue after this time; even a busy forwarder is never that late."""
 _EXPIRED_S = 3600.0
-"""More than any janitor's interval that makes sense."""
+"""An expired completed task is reported after this time, which exceeds any sensible janitor interval."""
 _GONE_S = 900.0
-"""A live worker asks for tasks, or its lease is renewed, far more often."""
+"""A consumer without tasks counts as gone after this silence; a live worker is active far more often."""
 _FAR_S = 20 * 365 * 86_400
 """A time this far ahead was written in milliseconds instead of seconds."""
 _LAST_ID = f"{2**64 - 1}-{2**64 - 1}"
 _PER_CONSUMER, _SILENT = 100, 50
 """The most entries of one silent consumer, and the most such consumers, that are read."""
 _COMPARED = 30
-"""How many names on either side are compared with one that may be mistyped; there may be thousands."""
+"""How many alphabetical neighbours on each side are compared with a queue name that may be mistyped.
+
+There may be thousands of queues.
+"""
 _NAMED = 20
 """The most stuck entries that get a finding each; the rest are counted in one."""
 
 _UNSERVED_S = 3.0
-"""A daemon that has just started, or has just created a queue's group, is given that long."""
+"""How long a pending task must have waited before its queue is reported as unserved.
+
+It gives a daemon time to fetch after it has started, or has created the queue's consumer group.
+"""
 
 _FOLLOW_UP_LATE_S = 3 * KEPT_S
-"""A daemon that keeps up has deleted a record long before."""
+"""The age at which a follow-up's record is late; a daemon that keeps up deletes it long before."""
 
 
 def check_queue(queue: QueueKeys, expected: Expected) -> Operation[list[Finding]]:
-    """Checks one queue as a whole. Raises BrokerError."""
+    """Checks a queue's Redis keys, consumer group, stuck entries and overdue tasks.
+
+    Raises BrokerError.
+    """
     namespace = queue.namespace
     types = {queue.stream: "stream", **dict.fromkeys(queue.sets, "zset")}
     types |= {queue.rate: "string", queue.cancelled: "zset", queue.follow_ups: "stream"}
@@ -134,7 +143,8 @@ def _stream(queue: QueueKeys, is_paused: bool, expected: Expected) -> Operation[
         for consumer in consumers
         if not consumer["pending"] and consumer["idle"] > _GONE_S * 1000
     ]
-    # a running daemon deletes those of its dead workers itself; one that drains may run for hours
+    # a running daemon deletes the consumers of its dead workers itself, and a draining worker may run for
+    # hours
     gone = [name for name in silent if name.rpartition("-")[0] not in expected.daemons]
     if gone and not is_paused:  # workers do not ask a paused queue for tasks
         commands = [redis_cli("XGROUP", "DELCONSUMER", queue.stream, GROUP, name) for name in gone]
@@ -175,11 +185,12 @@ def _no_group(queue: QueueKeys, length: int, expected: Expected) -> Finding:
 def _stuck(
     queue: QueueKeys, consumers: Sequence[Mapping[str, Any]], stuck_s: float
 ) -> Operation[list[Finding]]:
-    """Entries whose lease is older than ``stuck_s``: among the oldest, and among those of silent consumers.
+    """Returns findings for the entries whose lease is older than ``stuck_s``.
 
-    XPENDING is not asked for them by IDLE: a server that has to find a few such entries among a hundred
-    thousand reads them all, and serves no one else meanwhile.
+    It reads only the oldest entries that consumers hold, and the entries of silent consumers.
     """
+    # XPENDING's option IDLE is not used: to find a few such entries among a hundred thousand, the server
+    # would read them all, and block its other clients meanwhile.
     stuck_ms = round(stuck_s * 1000)
     silent = [
         consumer["name"] for consumer in consumers if consumer["pending"] and consumer["idle"] > stuck_ms
@@ -255,7 +266,10 @@ def _in_set(queue: QueueKeys, state: State, late: int, far: int, late_s: float) 
 def check_service(
     queue: QueueKeys, expected: Expected, pauses: PauseLog | None = None
 ) -> Operation[list[Finding]]:
-    """Compares the pending tasks of a queue with the workers that it has. Raises BrokerError."""
+    """Checks whether a queue is paused, unserved or behind, and which workers are silent or chronos-go.
+
+    Raises BrokerError.
+    """
     details = yield from queue_details(queue, expected.recover_min_idle_s or SILENT_S)
     stats, consumers = details.stats, details.consumers
     findings = [
@@ -283,7 +297,10 @@ def check_service(
 
 
 def check_pools(expected: Expected) -> list[Finding]:
-    """The pools whose queues no daemon serves, even if they are empty, while daemons run other pools."""
+    """Returns a warning for each pool with queues that no daemon serves, even if they are empty.
+
+    It returns none unless some daemon is running.
+    """
     missing: dict[str, list[str]] = {}
     for queue in without_implied(expected.config, expected.pools):
         if expected.daemons and queue not in expected.served:
@@ -320,13 +337,19 @@ def _shared_with_go(servers: int) -> Finding:
 
 
 class PauseLog:
-    """Who has paused queues. The log of actions is read once for all of them, and only if one is paused."""
+    """Looks up who has paused a queue, and when.
+
+    The log of actions is read once for all queues, and only if a queue is paused.
+    """
 
     def __init__(self) -> None:
         self._newest: SharedRead[dict[str, Action]] | None = None
 
     def describe(self, queue: QueueKeys) -> Operation[str]:
-        """``18h ago by anna@web1``; empty if that is not among the newest actions."""
+        """Returns when and by whom a queue was paused, such as ``18h ago by anna@web1``.
+
+        The result is empty if the pause is not among the newest logged actions.
+        """
         self._newest = self._newest or SharedRead(lambda: self._read(queue))
         last = (yield from self._newest.get()).get(queue.name)
         if last is None:
@@ -337,7 +360,7 @@ class PauseLog:
     def _read(queue: QueueKeys) -> Operation[dict[str, Action]]:
         """The newest pause of each queue in this queue's namespace."""
         (actions,) = yield [read_actions(queue.namespace, KEPT)]
-        if isinstance(actions, BrokerError):  # only the user may be missing the right to read them
+        if isinstance(actions, BrokerError):  # the Redis user may lack the permission to read them
             return {}
         return {action.queue: action for action in reversed(actions) if action.action == "queue pause"}
 
@@ -406,7 +429,10 @@ def _silent(consumer: Consumer, expected: Expected) -> Finding:
 
 
 def check_follow_ups(queue: QueueKeys) -> Operation[list[Finding]]:
-    """Samples the late records: an error if some are not delivered, else a warning. Raises BrokerError."""
+    """Returns a finding if a queue's records of follow-ups for other cluster nodes are late.
+
+    It is an error if a sampled record has not been delivered, and otherwise a warning. Raises BrokerError.
+    """
     try:
         page = yield from send(read_follow_ups(queue, "0"))
     except BrokerRefused:
@@ -417,7 +443,8 @@ def check_follow_ups(queue: QueueKeys) -> Operation[list[Finding]]:
     late = [follow_up for follow_up in page.new if _age_s(follow_up, now) > _FOLLOW_UP_LATE_S]
     if not late:
         return []
-    # The oldest ones of a daemon that has stopped are delivered, and only wait to be deleted.
+    # After a daemon has stopped, the oldest records are delivered but not deleted, so the newest late one is
+    # checked too.
     newest: Any = yield from send(
         redis_command("XREVRANGE", queue.follow_ups, int((now - _FOLLOW_UP_LATE_S) * 1000), "-", "COUNT", 1)
     )

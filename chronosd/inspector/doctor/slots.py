@@ -30,20 +30,23 @@ from chronosd.task import State
 from chronosd.wording import counted, shortened
 
 LONG_S = 60.0
-"""A task that has run for so long may hang, and one that has waited for so long is held up."""
+"""A task that has run this long may be hanging, and a task that has waited this long is held up."""
 
 AT_LIMIT = ("key-in-flight", "queue-in-flight")
-"""The codes of a task that waits for a ``max_in_flight``."""
+"""The `WaitReason` codes of a task that is held back by a ``max_in_flight``."""
 
 _MAX_ACTIVE = 5000
 """How many active tasks of a queue are read."""
 _READ = 100
-"""How many other tasks are read at each end of a queue, and of its retries and dead letters."""
+"""How many tasks are read at each end of a queue, and from its retries and its dead letters."""
 _RECENT_S = 3600.0
 _TIMEOUT = re.compile(r"timed?.?out|time.?limit", re.IGNORECASE)
-"""In the errors of chronosd, Celery and common libraries."""
+"""Matches the timeout errors of chronosd, Celery and common libraries."""
 _MIN_TIMEOUTS, _TIMEOUT_SHARE = 2, 0.1
-"""A kind times out if so many of its tasks have, and this share of the number that it has running."""
+"""The fewest timed-out tasks with which a kind counts as timing out.
+
+The first is a number, and the second a share of the kind's active tasks; both must be reached.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,32 +57,39 @@ class Holder:
     kind: str
     tasks: Sequence[ListedTask]
     running_s: float
-    """The median of their run times so far."""
+    """The median of the tasks' run times so far."""
     timeout_error: str
-    """An example, if the kind's tasks time out; otherwise empty."""
+    """The most frequent timeout error, if the kind's tasks time out; otherwise empty."""
 
     @property
     def may_hang(self) -> bool:
-        """Whether more slots for this kind might only fill up too."""
+        """Whether the kind's tasks time out or run for long, so that further slots might fill up too."""
         return bool(self.timeout_error) or self.running_s > LONG_S
 
     @property
     def symptom(self) -> str:
-        """A clause that says why it may hang; empty if it does not."""
+        """A clause for a finding that says why the kind may hang; empty unless it `may_hang`."""
         if self.timeout_error:
             return f"; its tasks time out: {shortened(self.timeout_error, MAX_ERROR)}"
         return f"; half of its tasks have been running for {span(self.running_s)}" if self.may_hang else ""
 
 
 class SlotCheck:
-    """Reads the active tasks of each pool once, however many of its queues are behind."""
+    """Finds the kind that holds most of the slots of a queue or a pool.
+
+    The active tasks of each pool are read once, however many of its queues are behind.
+    """
 
     def __init__(self, expected: Expected) -> None:
         self._expected = expected
         self._of_pools: dict[frozenset[str], SharedRead[tuple[Holder, int] | None]] = {}
 
     def main_kind(self, queue: QueueKeys, *, in_pool: bool) -> Operation[tuple[Holder, int] | None]:
-        """The kind with more than half of the active tasks of a queue or its pool, and their whole number."""
+        """Returns the kind that has more than half of the active tasks, and the number of all active tasks.
+
+        With ``in_pool``, it counts the tasks of the queue's whole pool. Returns None if there is no such
+        kind.
+        """
         pools, configured = self._expected.pools, self._expected.queues or ()
         names = frozenset([queue.name])
         if in_pool and queue.name in configured:
@@ -91,14 +101,14 @@ class SlotCheck:
         return (yield from self._of_pools[names].get())
 
     def limit_advice(self, holder: Holder) -> Operation[str]:
-        """How to leave half of the kind's slots to other tasks."""
+        """Returns the advice to limit a kind to half of the slots that it holds."""
         queue, held = holder.queue, len(holder.tasks)
         # workers that are being replaced keep their tasks, so more tasks can be active than there are slots
         limit = max(min(held, (yield from _capacity(queue)) or held) // 2, 1)
         index = yield from send(list_keys(queue, [holder.kind]))
         limits = index.limits if index else None
         if index and limits and holder.kind in limits.per_kind:
-            own = index.keys[holder.kind].own_limit  # the command replaces it
+            own = index.keys[holder.kind].own_limit  # the command replaces the whole limit
             settings = (own.settings if own else {}) | {"max_in_flight": limit}
             lower = command("queue limit", queue.name, key=holder.kind, **settings)
             return "to free slots for other tasks, lower the kind's limit: " + lower
@@ -113,7 +123,10 @@ class SlotCheck:
 
 
 def with_hang_advice(queue: QueueKeys, kind: str, reason: WaitReason) -> Operation[WaitReason]:
-    """The reason why a task of a kind waits, with other advice if a higher limit might only fill up too."""
+    """Returns the reason why a task waits, with a changed remedy if its kind seems to hang.
+
+    That concerns only waits for a ``max_in_flight``, since a higher limit might then fill up too.
+    """
     if reason.code not in AT_LIMIT:
         return reason
     holder = yield from _holder(queue, kind, (yield from _active(queue)))
@@ -124,14 +137,17 @@ def with_hang_advice(queue: QueueKeys, kind: str, reason: WaitReason) -> Operati
 
 
 def hang_advice(holder: Holder) -> str:
-    """Where to look for the cause."""
+    """Returns the advice on how to find out why a kind's tasks hang or time out."""
     if holder.timeout_error:
         return "fix what its tasks wait for; to see the errors: " + command("task errors", holder.queue.name)
     return "to see whether its tasks hang: " + command("stacks")
 
 
 def held_slots(holder: Holder, total: int, waiting: QueueKeys) -> str:
-    """Says which kind holds the slots for which a queue waits."""
+    """Returns a clause such as "kind 'crawl' holds 18 of 20 occupied slots".
+
+    It names the kind's queue if that is not the ``waiting`` queue.
+    """
     where = "" if holder.queue.name == waiting.name else f" of queue {holder.queue.name}"
     held = f"{len(holder.tasks):,} of {counted(total, 'occupied slot')}"
     return f"kind {holder.kind!r}{where} holds {held}{holder.symptom}"
@@ -182,7 +198,11 @@ def _holder(queue: QueueKeys, kind: str, active: Sequence[ListedTask]) -> Operat
 
 
 def _is_succeeding(queue: QueueKeys, kind: str) -> Operation[bool]:
-    """A crawler always has some timeouts, and after an outage its errors remain on the waiting tasks."""
+    """Whether daemons have recently run a kind, and do not count it as failing.
+
+    Timeout errors alone prove no outage: a crawler always has some, and after an outage they remain on the
+    tasks that await a retry.
+    """
     daemons = (yield from if_reachable(queue.namespace, read_daemons(queue.namespace))) or ()
     has_run = any(
         (totals.queue, totals.kind) == (queue.name, kind)
@@ -206,7 +226,7 @@ def _active(queue: QueueKeys) -> Operation[list[ListedTask]]:
 
 
 def _pending(queue: QueueKeys) -> Operation[list[ListedTask]]:
-    """The oldest and the newest tasks: a retry joins the end of its queue."""
+    """Returns the oldest and the newest pending tasks of a queue. Retries are among the newest."""
     (newest,) = yield [redis_command("XREVRANGE", queue.stream, "+", "-", "COUNT", _READ + 1)]
     tasks = [*(yield from _page(queue, State.PENDING, "", _READ))]
     if len(tasks) == _READ and isinstance(newest, list) and newest:

@@ -7,7 +7,11 @@ from chronosd.inspector.doctor.finding import Finding
 
 
 def missing_workers(count: str, fetch_error: str, pool: str | None = None) -> Finding:
-    """``count`` says how many workers are ready, and ``pool`` selects the daemon on its host."""
+    """Returns the finding for a daemon that has too few ready workers.
+
+    ``count`` is a phrase such as "1 of 4 workers is ready". ``pool`` selects the daemon in the remedy's
+    command.
+    """
     if not fetch_error:
         remedy = "check the daemon's log for why the other workers exited; it restarts them automatically"
         return Finding("workers-missing", count, remedy)
