@@ -13,7 +13,7 @@ from tests.support.waiting import LONG_S
 
 @pytest.fixture
 def own_application(tmp_path, monkeypatch):
-    """Hides the handlers of other tests, and afterwards forgets what the test imported from ``tmp_path``."""
+    """Hides the handlers of other tests, and afterwards unloads the modules imported from ``tmp_path``."""
     monkeypatch.setattr(sys, "path", list(sys.path))
     others = list(declarations)
     declarations.clear()
@@ -26,7 +26,10 @@ def own_application(tmp_path, monkeypatch):
 
 @pytest.fixture(autouse=True)
 def forget_declarations():
-    """Applies where it is imported. Declarations belong to the process, and would reach other tests."""
+    """Restores the declared handlers after each test of a module that imports this fixture.
+
+    Declarations are global to the process, and would otherwise leak into other tests.
+    """
     before = list(declarations)
     yield
     declarations[:] = before
@@ -39,7 +42,7 @@ def write_files(directory, files):
 
 
 def run_python(directory, *words):
-    """Returns all that it prints."""
+    """Runs Python with these arguments in a directory, and returns its stdout and stderr as one text."""
     env = {key: value for key, value in os.environ.items() if not key.startswith(("CHRONOSD_", "DJANGO_"))}
     output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     return subprocess.run(

@@ -1,4 +1,7 @@
-"""A Celery application that knows nothing of chronosd. `CeleryProject` copies it, and sets its variables."""
+"""A Celery application that knows nothing of chronosd.
+
+`CeleryProject` copies this file, and provides its settings and environment variables.
+"""
 
 import json
 import os

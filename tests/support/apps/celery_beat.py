@@ -1,7 +1,7 @@
-"""Daemons with ``beat``, and an application in which every repeated or lost occurrence shows.
+"""Daemons with ``beat``, and an application that reveals every repeated or lost occurrence.
 
-Entry number n is due once, `STEP_S` * n after the test's start, and then not for a day. A short interval
-would hide a repeat, because it is due again anyway when the next leader starts.
+Entry number n of the beat schedule is due once, `STEP_S` * n after the test's start, and then not for a day.
+A short interval would hide a repeat, because the entry would be due again anyway when the next leader starts.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def beat_of(daemon: OnChronosd) -> dict[str, Any]:
 
 
 class Hosts(ExitStack):
-    """Daemons of one application. They are not started."""
+    """Several daemons of one application, each with ``beat``. The constructor does not start them."""
 
     def __init__(self, folder: Path, count: int, more: str, settings: Any = None, **options: Any) -> None:
         super().__init__()
@@ -72,7 +72,10 @@ class Hosts(ExitStack):
         return Counter(int(entry.id) for daemon in self.daemons for entry in daemon.ledger.entries("tick"))
 
     def check(self) -> None:
-        """Waits for the occurrences until now and for a later one, and asserts that none was repeated."""
+        """Waits until the occurrences due so far and a later one have run, and asserts that none ran twice.
+
+        Up to ``may_lose`` occurrences may be missing.
+        """
         due = range(int((time.time() - self._began_at) / STEP_S) + 2)
         wait_until(lambda: max(self.runs(), default=0) >= len(due), what="a new occurrence")
         wait_until(lambda: len(due - self.runs().keys()) <= self.may_lose, what="the overdue occurrences")

@@ -1,7 +1,7 @@
-"""Runs one program, unchanged, on a daemon or on ``celery worker``, behind one interface.
+"""Runs one Celery program, unchanged, on a daemon or on ``celery worker``, behind one interface.
 
-A test asserts the same effects on both sides. Where they differ it calls `differs`, which fails unless the
-manual's table has that difference.
+A test asserts the same effects on both. Where they differ, it calls `differs`, which fails unless the manual
+lists that difference.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.support.processes import children_of, wait_gone
 from tests.support.waiting import wait_until
 
 GREEN = {"worker_pool": "gevent", "greenlets": True, "overlap_workers": False}
-"""The keys that `init` writes for ``-P gevent``."""
+"""The keys of chronos.yaml that ``chronosd init`` writes for Celery's ``-P gevent``."""
 
 _PRELUDE = """\
 import json, os, signal, sys, time
@@ -48,7 +48,8 @@ def wait_for_file(name):
         time.sleep(0.01)
 """
 
-# Not a receiver of worker_ready: the program's receivers must have returned, and it may log nothing.
+# Runs Celery's command, and creates a file once the worker is ready. A receiver of worker_ready would not do,
+# since the program's own receivers must have returned; nor would the log, which the program may silence.
 _CELERY_COMMAND = """\
 import pathlib, sys
 from celery import maybe_patch_concurrency
@@ -67,7 +68,7 @@ main()
 
 
 def known_differences() -> set[str]:
-    """The first column of the manual's tables."""
+    """Returns the names in the first column of the manual's tables of known differences from Celery."""
     pages = [CHECKOUT / "chronosd/docs" / name for name in ("celery.md", "celery-reference.md")]
     tables = [
         text.split("\n\n")[0] for page in pages for text in page.read_text().split("| known difference |")[1:]
@@ -76,9 +77,10 @@ def known_differences() -> set[str]:
 
 
 class Deployment(CeleryProject):
-    """The module ``shop`` is ``program``, after a prelude with ``app``, ``note`` and ``wait_for_file``.
+    """A Celery program that is run by a daemon or by ``celery worker``, depending on the subclass.
 
     Args:
+        program: the source of the module ``shop``. A prelude defines ``app``, ``note`` and ``wait_for_file``.
         workers: the number of processes.
         threads: if not 0, one process runs that many tasks at once.
         flags: further options of ``celery worker``.
@@ -98,7 +100,7 @@ class Deployment(CeleryProject):
         **options: Any,
     ) -> None:
         keys = {"queues": ["celery"], "workers": workers, "concurrency": threads or None}
-        keys["compress_messages"] = True  # as `init` writes it; `CeleryProject` has the plain form
+        keys["compress_messages"] = True  # as `init` writes it; `CeleryProject` does not compress
         super().__init__(directory, **keys | options)
         pool = options.get("worker_pool") if options.get("greenlets") else "threads" if threads else "prefork"
         self._flags = ["-P", pool, "-c", str(threads or workers), *flags]
@@ -106,12 +108,16 @@ class Deployment(CeleryProject):
 
     def write_program(self, program: str) -> None:
         (self.directory / "shop.py").write_text(_PRELUDE + textwrap.dedent(program))
-        # Python takes a program of the same size, written within the same second, for the cached one
+        # Python would reuse the cached bytecode if the new program has the same size and second of
+        # modification
         for cached in self.directory.glob("__pycache__/shop.*"):
             cached.unlink(missing_ok=True)
 
     def differs(self, difference: str, *, celery: Any, chronosd: Any) -> Any:
-        """The value to expect on this side."""
+        """Returns the value to expect, ``celery`` or ``chronosd``, depending on what runs the program.
+
+        Fails unless the manual's tables have a row named ``difference``.
+        """
         assert difference in known_differences(), f"the manual has no row {difference!r}"
         return celery if self.is_celery else chronosd
 
@@ -120,7 +126,7 @@ class OnChronosd(Deployment):
     is_celery = False
 
     def redeploy(self) -> None:
-        """Runs the program's present code, in the usual way of this side."""
+        """Reloads the daemon, so that it runs the program's current code."""
         ended = self.run_command("reload", "--wait")
         assert ended.returncode == 0, ended.stderr + self.log_tail()
 
@@ -161,7 +167,7 @@ class OnCelery(Deployment):
         return list(children_of(self.pid))
 
     def close(self) -> None:
-        """Celery's children do not always die with their parent."""
+        """Kills Celery's worker and its descendants, which do not always die with their parent."""
         if self._process is not None and self.returncode is None:
             self.send(signal.SIGSTOP)  # or it would replace them
             processes = psutil.Process(self.pid).children(recursive=True)

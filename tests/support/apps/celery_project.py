@@ -26,10 +26,10 @@ from tests.support.waiting import LONG_S, wait_until
 TRANSPORT = "chronosd.contrib.celery:Transport"
 
 LIFECYCLE = {"worker_pool": "prefork", "overlap_workers": False}
-"""The keys that `init` writes, and that `check` asks of an application with receivers."""
+"""The keys that ``init`` writes, and that ``check`` expects of an application with signal receivers."""
 
 CELERY_MODULES = ("celery.app.amqp", "celery.app.task", "celery.backends.redis", "celery.canvas")
-"""For the fork server. None of these makes an application."""
+"""The modules that the fork server preloads. None of them creates a Celery application."""
 
 _BEFORE = f"""
 import json, time
@@ -64,11 +64,13 @@ found = None
 
 
 class CeleryProject(Daemon):
-    """Has only the keys that a reader of the manual writes, unless a test adds some.
+    """A daemon that runs the Celery application in ``celery_app.py``.
+
+    Its chronos.yaml has only the keys that a reader of the manual writes, unless a test adds some.
 
     Args:
         backend_url: the server for Celery's results; by default the daemon's.
-        settings: Celery's.
+        settings: further settings of Celery.
         more: source code to append to the application.
         env: further environment variables of all processes.
     """
@@ -108,7 +110,7 @@ class CeleryProject(Daemon):
         (self.directory / "celery.json").write_text(json.dumps(usual | settings))
 
     def worker_pids(self) -> list[int]:
-        """With ``preload``, workers are the template's children."""
+        """Returns the workers' pids. It searches all descendants, since a template may be their parent."""
         found = []
         for child in psutil.Process(self.pid).children(recursive=True):
             with suppress(psutil.Error):
@@ -117,7 +119,7 @@ class CeleryProject(Daemon):
         return found
 
     def script(self, code: str, *, timeout_s: float = 2 * LONG_S) -> Any:
-        """Runs code as a producer. Returns what it has put into ``found``, through JSON."""
+        """Runs code in a producer process, and returns the value of its variable ``found``, via JSON."""
         source = f"{_BEFORE}{textwrap.dedent(code)}\nprint(json.dumps(found))"
         ended = fork_server.run(
             "-c",
@@ -131,17 +133,20 @@ class CeleryProject(Daemon):
         return json.loads(ended.stdout)
 
     def check_warnings(self) -> list[str]:
-        """The warnings of a ``chronosd check`` that succeeds."""
+        """Runs ``chronosd check``, which must succeed, and returns its warnings."""
         ended = self.run_command("check", "--json")
         assert ended.returncode == 0, ended.stdout + ended.stderr
         return [warning["message"] for warning in json.loads(ended.stdout)["warnings"]]
 
     def notes(self, what: str, task_id: str) -> list[str]:
-        """The texts of the ledger's entries."""
+        """Returns the notes of a task's ledger entries of the type ``what``."""
         return [entry.note for entry in self.ledger.entries(what) if entry.id == task_id]
 
     def new_celery_environment(self) -> dict[str, str]:
-        """For Celery's own processes, which leave a temporary directory behind when they are killed."""
+        """Returns the environment for a process of Celery, with a new ``TMPDIR`` that `close` removes.
+
+        Celery's processes leave a temporary directory behind when they are killed.
+        """
         # not the test's directory: multiprocessing ignores a TMPDIR that is too long for a socket
         temporary = tempfile.TemporaryDirectory(prefix="celery", ignore_cleanup_errors=True)
         path = self._temporary_directories.enter_context(temporary)
@@ -153,7 +158,7 @@ class CeleryProject(Daemon):
 
     @contextmanager
     def celery(self, *words: str) -> Iterator[subprocess.Popen[bytes]]:
-        """Runs Celery's own command."""
+        """Runs ``celery -A shop WORDS`` during the block, and then kills it with its descendants."""
         with (self.directory / "celery.log").open("ab") as log:
             process = subprocess.Popen(
                 [sys.executable, "-m", "celery", "-A", "shop", *words],
@@ -174,7 +179,7 @@ class CeleryProject(Daemon):
 
     @contextmanager
     def celery_worker(self) -> Iterator[subprocess.Popen[bytes]]:
-        """``celery worker``, once it is ready."""
+        """Runs ``celery worker`` during the block, which begins once the worker is ready."""
         before = len(self.notes("signal", "worker_ready"))
         with self.celery("worker", "-c", "2", "--without-mingle", "--without-gossip") as process:
             wait_until(lambda: len(self.notes("signal", "worker_ready")) > before, what="Celery's worker")

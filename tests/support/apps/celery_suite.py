@@ -34,9 +34,9 @@ from tests.support.waiting import LONG_S, wait_until
 
 PARTS = 7
 TEST_LIMIT_S = 300
-"""The limit that most of the tests have themselves."""
+"""The time limit of one test, which most of Celery's tests also set themselves."""
 SESSION_LIMIT_S = 600
-"""After this time a part begins no further test, and fails."""
+"""After this time, a part of the suite begins no further test, and fails."""
 RUN_LIMIT_S = SESSION_LIMIT_S + TEST_LIMIT_S + LONG_S
 FILES = ("t/integration/test_tasks.py", "t/integration/test_canvas.py", "t/integration/test_inspect.py")
 
@@ -52,13 +52,16 @@ _BACKEND_VARIABLES = ("TEST_BACKEND", "CELERY_RESULT_BACKEND")
 
 class Results(NamedTuple):
     outcomes: dict[str, str]
-    """pytest's word for each test, by ``class::method``."""
+    """Each test's outcome, such as "passed" or "skipped", keyed by ``class::method``."""
     failures: str
     """pytest's output for the parts that have failed."""
 
 
 def run_suite(directory: Path, worker: str, left_out: Collection[str] = ()) -> Results:
-    """Runs the tests on ``chronosd`` or ``celery``, with one task at a time, as Celery's fixture has it."""
+    """Runs Celery's tests against ``worker``, which is "chronosd" or "celery".
+
+    The worker runs one task at a time, like the one in Celery's own fixture.
+    """
     with ExitStack() as stack:
         parts = [_Part(directory / str(index), port, stack) for index, port in enumerate(free_ports(PARTS))]
         for part in parts:
@@ -71,7 +74,7 @@ def run_suite(directory: Path, worker: str, left_out: Collection[str] = ()) -> R
 
 
 class _Part:
-    """A copy of the tests, and the only server that they and their worker know."""
+    """One of the suite's parallel parts: a copy of Celery's tests, with its own Redis and worker."""
 
     def __init__(self, directory: Path, port: int, stack: ExitStack) -> None:
         self._directory, self._stack = directory, stack

@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 
 PART = json.loads(Path("part.json").read_text())
 LONGEST = "test_chord::test_disabling_flag_allow_error_cb_on_chord_header"
-"""It waits for more than two minutes, so it gets a part of its own."""
+"""The test that gets a part of its own, because it waits for more than two minutes."""
 
 
 def pytest_configure():
@@ -25,10 +25,11 @@ def pytest_configure():
 
 
 def _without_race(get):
-    """Closes a race of the caller, for which Celery reruns the tests of failing chords.
+    """Wraps ``AsyncResult.get`` to remove a race that makes Celery's tests of failing chords flaky.
 
-    `get` raises the error of a failed header task. If the whole chord fails between its reading the header
-    and the body, it raises the body's ChordError instead, on any worker. A second call rereads the header.
+    `get` raises the error of a failed header task. If the whole chord fails after `get` has read the header
+    but before it reads the body, it raises the body's ChordError instead, on any worker. The wrapper then
+    calls it again, which rereads the header.
     """
 
     def wrapper(*args, **kwargs):
@@ -41,7 +42,10 @@ def _without_race(get):
 
 
 def pytest_collection_finish():
-    """The tests of `inspect` expect their own process as the node, and give a task one second to start."""
+    """Adapts Celery's tests of `inspect` to a worker in another process.
+
+    They expect their own process to be the node, and give a task only one second to start.
+    """
     module = sys.modules["t.integration.test_inspect"]
     module.NODENAME = default_nodename(None)
     module.sleep = lambda _: wait_until(lambda: any(current_app.control.inspect().active().values()))
@@ -52,7 +56,10 @@ def _name(node_id):
 
 
 def pytest_collection_modifyitems(items):
-    """Keeps this part's share. A name in ``left_out`` covers all parameters of its test."""
+    """Keeps only this part's share of the tests.
+
+    A name in ``left_out`` excludes all parametrizations of that test.
+    """
     left_out = set(PART["left_out"])
     names = {item: _name(item.nodeid).partition("[")[0] for item in items}
     if unknown := {*left_out, LONGEST} - set(names.values()):

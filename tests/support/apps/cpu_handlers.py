@@ -10,7 +10,7 @@ from concurrent.futures import ProcessPoolExecutor
 
 from tests.support.apps.ledger import Ledger
 
-# The limits depend on the number of CPUs.
+# Use one CPU, because the limits of `concurrency: auto` depend on the number of CPUs.
 _cpus = sorted(os.sched_getaffinity(0))
 os.sched_setaffinity(0, [_cpus[os.getpid() % len(_cpus)]])
 

@@ -11,7 +11,7 @@ from typing import Any
 from chronosd import RetryIn, SkipRetry, current_task, handler
 
 RUNS = "CHRONOSD_TEST_RUNS"
-"""Names the file in which each attempt leaves a line."""
+"""The environment variable with the path of the file to which each attempt appends a line."""
 
 
 def _note(text: str = "") -> None:

@@ -27,7 +27,7 @@ SECRET_KEY = "for tests"
 
 @pytest.fixture
 def python(tmp_path: Path) -> Callable[..., str]:
-    """Runs Python in a project; returns what it has printed."""
+    """Returns a function that runs Python in a Django project, and returns its stdout and stderr."""
     (tmp_path / "settings.py").write_text(SETTINGS)
 
     def run(*words: str) -> str:

@@ -1,4 +1,4 @@
-"""A Django project beside a daemon's chronos.yaml, and code that runs in it as in a web process."""
+"""Writes a Django project beside a daemon's chronos.yaml, and runs code in it as a web process would."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DJANGO_MODULES = (
     "django.db.migrations",
     "django.urls",
 )
-"""For the fork server. None of these reads the settings."""
+"""The modules that the fork server preloads. None of them reads Django's settings."""
 
 SETTINGS = """
 from pathlib import Path
@@ -43,7 +43,7 @@ TASKS = {
 """
 
 IN_MEMORY = 'DATABASES["default"]["NAME"] = ":memory:"\n'
-"""Further settings, with which no version of Django causes a warning about SQLite."""
+"""Settings that put the database in memory, so that no version of Django causes a SQLite warning."""
 
 
 def write_project(folder: Path, files: dict[str, str], settings: str = "") -> None:
@@ -56,7 +56,7 @@ def write_project(folder: Path, files: dict[str, str], settings: str = "") -> No
 
 
 def run_in_project(daemon: Daemon, code: str) -> Any:
-    """Runs code in a process that has set Django up. Returns what it has put into ``found``, through JSON."""
+    """Runs code in a process with Django set up, and returns the value of its ``found``, via JSON."""
     before, after = "import django, json\ndjango.setup()\n", "\nprint(json.dumps(found, default=str))"
     ended = manage(daemon, "-c", f"{before}{textwrap.dedent(code)}{after}")
     assert ended.returncode == 0, ended.stderr
@@ -64,6 +64,6 @@ def run_in_project(daemon: Daemon, code: str) -> Any:
 
 
 def manage(daemon: Daemon, *words: str) -> subprocess.CompletedProcess[str]:
-    """Runs Python in the project's folder with these words."""
+    """Runs Python with these arguments in the project's folder, with the project's Django settings."""
     env = {**daemon.environment, "DJANGO_SETTINGS_MODULE": "mysite.settings"}
     return fork_server.run(*words, cwd=daemon.directory, env=env, timeout_s=LONG_S, preload=DJANGO_MODULES)

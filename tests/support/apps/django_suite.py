@@ -1,7 +1,7 @@
-"""Runs Django's own tests of its task backends with that of chronosd.
+"""Runs Django's own tests of its task backends against chronosd's backend.
 
-They are written for the two backends that Django has for tests. Here each of these is a `TaskBackend` that
-looks the same from outside: one waits until a daemon has run the task, one has no daemon.
+Those tests are written for Django's `ImmediateBackend` and `DummyBackend`. This module replaces each with a
+`TaskBackend` that behaves alike: one waits until a daemon has run the task, and the other has no daemon.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ TASKS = {"default": {"BACKEND": "chronosd.contrib.django.TaskBackend", "QUEUES":
 
 
 class ImmediateBackend(TaskBackend):
-    """Returns when the task has ended."""
+    """A backend whose ``enqueue`` waits for up to 30 seconds until a daemon has run the task."""
 
     def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
         result = super().enqueue(task, args, kwargs)
@@ -35,7 +35,7 @@ class ImmediateBackend(TaskBackend):
 
 
 class DummyBackend(TaskBackend):
-    """Its tasks are never run."""
+    """A backend whose tasks never run, because no daemon serves its configuration."""
 
     @property
     def connection(self) -> Connection:
@@ -43,13 +43,13 @@ class DummyBackend(TaskBackend):
 
     @property
     def results(self) -> list[Any]:
-        """What Redis has, not the objects that `enqueue` has returned."""
+        """The results of the pending tasks, read from Redis instead of kept from `enqueue`."""
         inspector = self.connection.inspector
         pages = [inspector.list_tasks(queue, "pending") for queue in inspector.queue_names()]
         return [self.get_result(task.id) for page in pages for task in page.tasks]
 
     def clear(self) -> None:
-        """Deletes all tasks."""
+        """Deletes the pending, scheduled and retry tasks of all queues."""
         inspector = self.connection.inspector
         for queue in inspector.queue_names():
             inspector.purge(queue)
@@ -67,7 +67,7 @@ def copy_suite(source: Path, folder: Path) -> None:
 
 
 def run_suite() -> None:
-    """Runs the tests in the current directory. Prints their number, and the problems by name of the test."""
+    """Runs the tests in the current directory, and prints their number and their failures as JSON."""
     import django
     from django.test.runner import DiscoverRunner
 
@@ -79,6 +79,6 @@ def run_suite() -> None:
     runner.teardown_databases(databases)
     failed = {}
     for test, problem in result.failures + result.errors:
-        case = getattr(test, "test_case", test)  # of a subtest
+        case = getattr(test, "test_case", test)  # a subtest has its test there
         failed[case.id().removeprefix("tasks.")] = problem
     print(json.dumps({"run": result.testsRun, "failed": failed}))

@@ -14,7 +14,10 @@ def note(what, task_id):
 
 
 def run_alone(task_id, until="", lock=""):
-    """Runs until the file ``until`` exists. Tasks with the same ``lock`` must not overlap either."""
+    """Runs until the file ``until`` exists, and notes "overlap" in the ledger if the lock is taken.
+
+    The lock is the task's own, unless ``lock`` names one that several tasks share.
+    """
     directory = Ledger.of_environment().path.parent
     with open(directory / f"{lock or task_id}.lock", "w") as file:
         try:

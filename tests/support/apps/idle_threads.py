@@ -1,4 +1,4 @@
-"""Gives a worker handler threads that only wait, which its stacks have to leave out."""
+"""Leaves idle handler threads in a worker, to test that its stack dumps omit them."""
 
 from __future__ import annotations
 

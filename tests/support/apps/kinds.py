@@ -1,4 +1,7 @@
-"""What ``handlers:`` of a test's chronos.yaml says; apart from the handlers, which only workers import."""
+"""The value of ``handlers:`` in a test's chronos.yaml.
+
+It is kept apart from the handlers in ``jobs.py``, which only workers import.
+"""
 
 _NAMES = ("count", "sync", "block", "die", "noop", "wrong")
 

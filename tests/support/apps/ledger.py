@@ -43,7 +43,7 @@ class Ledger:
 
     @classmethod
     def of_environment(cls) -> Ledger:
-        """The ledger that the harness passed to its daemon, for handlers."""
+        """Returns the ledger whose path the test has put into the daemon's environment, for handlers."""
         return cls(os.environ[VARIABLE])
 
     def write(self, what: str, task_id: str, attempt: int = 0, note: str = "") -> None:
@@ -60,7 +60,7 @@ class Ledger:
         self.write("end", task_id, attempt)
 
     def entries(self, what: str | None = None) -> list[Entry]:
-        """All lines so far, in order of writing; only those of one kind if *what* is given."""
+        """Returns all entries so far in the order of writing, or only those of the type ``what``."""
         if not self.path.exists():
             return []
         entries = []
@@ -71,11 +71,11 @@ class Ledger:
         return entries
 
     def starts(self) -> Counter[str]:
-        """How often each task was started."""
+        """Returns the number of "start" entries of each task, keyed by its id."""
         return Counter(entry.id for entry in self.entries("start"))
 
     def ends(self) -> Counter[str]:
-        """How often each task came to its end."""
+        """Returns the number of "end" entries of each task, keyed by its id."""
         return Counter(entry.id for entry in self.entries("end"))
 
     def close(self) -> None:

@@ -1,4 +1,4 @@
-"""Databases with an outbox, their drivers, and an application that never sends its tasks."""
+"""Databases with an outbox, their drivers, and an application that never sends its tasks to Redis."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def sqlite():
 
 @pytest.fixture
 def shop(request, driver):
-    """A database for the driver, with an empty outbox."""
+    """Returns a database that suits the test's ``driver``, with an empty outbox table."""
     opened = request.getfixturevalue("sqlite" if "sqlite" in driver else "postgresql")
     with closing(opened.connect()) as connection:
         connection.execute("DROP TABLE IF EXISTS chronosd_outbox")
@@ -59,7 +59,7 @@ async def result(call):
 
 
 class Shop:
-    """An application that dies after each commit: it never sends its tasks."""
+    """An application that commits tasks to its outbox but never sends them, as if it had crashed."""
 
     def __init__(self, path: Path, client: Client) -> None:
         self._connection = sqlite3.connect(path)
@@ -67,7 +67,10 @@ class Shop:
         self._outbox = Outbox(client)
 
     def add(self, kind: str, args: Any, age_s: float = 11, **options: Any) -> str:
-        """Writes a task, as if that had been some time ago: the daemon leaves younger ones alone."""
+        """Writes a task to the outbox, backdated by ``age_s``, and returns its id.
+
+        The daemon's relay ignores rows that are too recent.
+        """
         with self._connection as connection:
             task = self._outbox.add(connection.cursor(), kind, args, **options)
             connection.execute(

@@ -1,13 +1,12 @@
-"""A shop that loses its processes.
+"""A stress test of the outbox: a shop whose processes are killed at random.
 
     python -m tests.support.apps.shop KIND FOLDER REDIS_URL NAMESPACE SECONDS
 
-Writers save orders, each with its task in the outbox, and roll one of ten back. Relays send what the writers
-did not. Four times a second one of them is killed, and another one takes its place. At the end, and when
-stdin is closed, a last relay empties the outbox. Prints how many processes were killed.
+Writers save orders, each with its task in the outbox, and roll one in ten back. Relays send what the writers
+did not. Up to four times a second, one of these processes is killed and replaced. Once SECONDS have passed
+and stdin is closed, a last relay empties the outbox. The program prints how many processes were killed.
 
-The processes are forked from one that has imported everything: they would else be killed during their
-imports.
+The processes are forked from one that has imported everything, or they would be killed during their imports.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from tests.support.waiting import LONG_S, wait_until
 
 KILL_EVERY_S = 0.25
 AFTER_S = 0.3
-"""How old a row is when a relay takes it: the relays are to meet the writers."""
+"""The age at which a relay takes a row. It is short, so that the relays race with the writers."""
 has_committed = RawValue("b")
 
 
@@ -77,7 +76,7 @@ def fork(role: Callable[[], None]) -> int:
 
 
 def main(kind: str, folder: str, url: str, namespace: str, seconds: str) -> None:
-    """See the module's docstring."""
+    """Runs the writers and relays, kills them at random, and finally empties the outbox."""
     connection = connect(kind, folder)
     connection.cursor().execute("CREATE TABLE orders (task_id varchar(36) PRIMARY KEY)")
     connection.commit()
@@ -113,7 +112,7 @@ def main(kind: str, folder: str, url: str, namespace: str, seconds: str) -> None
 
 
 def end(pid: int) -> None:
-    """Kills a process. One that had ended by itself is a fault: it raised."""
+    """Kills a process, and fails if it had already ended, which means that it has raised an exception."""
     assert os.waitpid(pid, os.WNOHANG) == (0, 0), "a process has ended by itself"
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)

@@ -58,7 +58,7 @@ async def block():
 
 
 def codes(chat):
-    """For each message, the news and the code of each line: ``New behind``."""
+    """Returns the lines of each chat message, reduced to their news and code, such as ``New behind``."""
     return [
         [f"{line.partition(':')[0]} {line.partition(' (')[2].split(',')[0].rstrip(')')}" for line in lines]
         for lines in chat.messages

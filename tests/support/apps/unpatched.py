@@ -15,7 +15,10 @@ _DEPTH = 3
 
 
 def scan() -> list[str]:
-    """The dotted names of native functions and classes, and of their subclasses and instances."""
+    """Returns the dotted names of the module globals that hold an unpatched, blocking object.
+
+    That may be a native function or class, or a subclass or instance of such a class.
+    """
     originals = [value for module in _BLOCKING for value in monkey.saved.get(module, {}).values()]
     originals += [type(monkey.get_original("_thread", "allocate_lock")()), sys.modules["_thread"].RLock]
     native = {id(value) for value in originals if callable(value) and not _is_gevent_s(value)}
@@ -38,7 +41,7 @@ def _is_gevent_s(value: Any) -> bool:
 
 
 def _held_by(root: Any, module_name: str) -> Iterator[Any]:
-    """A global value, and what it refers to, such as attributes, items and default arguments."""
+    """Yields a global value, and what it refers to, such as attributes, items and default arguments."""
     level = [root]
     yield root
     for _ in range(_DEPTH):

@@ -18,7 +18,7 @@ ledger = cache(Ledger.of_environment)
 
 
 class Generator:
-    """Makes specifications. Every task has a unique ``name``, and an action."""
+    """Generates random specifications of workflows. Each task has a unique ``name`` and an ``action``."""
 
     def __init__(self, random, queues):
         self.random, self.queues, self.count = random, queues, 0
@@ -68,7 +68,7 @@ class Generator:
 
 
 def build(spec, retention=None):
-    """The `Chain` or `Group`. Only its last tasks get the retention."""
+    """Builds the `Chain` or `Group` of a specification. Only its last tasks get the retention."""
 
     def add(method, task, retention, **more):
         method(task["kind"], task, queue=task["queue"], retention=retention, max_retry=100, **more)
@@ -93,13 +93,13 @@ def _result(spec, previous, received):
 
 @dataclass
 class Expected:
-    """What running a specification comes to."""
+    """The outcome that running a workflow's specification must have."""
 
     result: object = None
     failures: list = field(default_factory=list)
-    """The tasks of which the error may name any one."""
+    """The names of the failing tasks; the workflow's error may name any one of them."""
     names: set = field(default_factory=set)
-    """All tasks that run."""
+    """The names of all tasks that run."""
 
 
 def expect(spec, previous=None):
@@ -128,7 +128,7 @@ def expect(spec, previous=None):
 
 
 def _wait(task):
-    """Starts what the task waits for; None if it waits for nothing."""
+    """Calls the task's child or waits for its signal, as its specification says; None if it has neither."""
     spec = task.args
     if "child" in spec:
         return task.run("child", build(spec["child"]))
