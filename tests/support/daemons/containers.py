@@ -12,7 +12,10 @@ _CHRONOSD = [sys.executable, "-m", "chronosd"]
 
 
 def imitated(folder, limit_mib):
-    """The launcher of a daemon that sees a limit but no usage, as on some platforms. It is not enforced."""
+    """Returns a launcher command for a daemon that sees a memory limit, but not its usage.
+
+    Some platforms behave like that. The limit is not enforced.
+    """
     folder.mkdir(exist_ok=True)
     (folder / "memory.max").write_text(str(limit_mib << 20))
     script = 'mount --bind "$0" /sys/fs/cgroup && exec "$@"'
@@ -21,9 +24,10 @@ def imitated(folder, limit_mib):
 
 @contextmanager
 def enforced(folder, limit_mib):
-    """The launcher of a daemon in a new cgroup below that of the tests; `imitated` where there can be none.
+    """Yields a launcher command that starts a daemon in a new cgroup with a memory limit.
 
-    The daemon must have ended before the block does.
+    If no cgroup can be created, it yields the launcher of `imitated`. The daemon must have ended before the
+    block does.
     """
     if (cgroup := _new_cgroup(limit_mib)) is None:
         yield imitated(folder, limit_mib)
@@ -36,7 +40,10 @@ def enforced(folder, limit_mib):
 
 
 def _new_cgroup(limit_mib):
-    """Only cgroup v1 lets a cgroup that has processes limit a new one below it."""
+    """Creates a cgroup with a memory limit below that of the tests; None if that is impossible.
+
+    It needs cgroup v1: in v2, a cgroup that has processes cannot limit a new one below it.
+    """
     directories = cgroup_directories(Path("/proc/self"), "memory")
     own = next((folder for folder in directories if (folder / "memory.limit_in_bytes").exists()), None)
     if own is None:

@@ -1,4 +1,4 @@
-"""A real chronosd for tests: configuration and handlers in a directory, one process with its workers."""
+"""Runs a real chronosd daemon for tests, with its configuration and handlers in one directory."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ class Daemon:
 
     @property
     def environment(self) -> dict[str, str]:
-        """What the daemon and the commands are given."""
+        """The environment variables of the daemon and of `run_command`."""
         return dict(self._env)
 
     @property
@@ -116,7 +116,7 @@ class Daemon:
         return lock.read_text().split()[0]
 
     def write_config(self, keys: Mapping[str, Any]) -> None:
-        """Writes chronos.yaml: the harness's defaults with *keys* over them."""
+        """Writes chronos.yaml with the harness's defaults, overridden by ``keys``."""
         defaults = {
             "namespace": self.namespace,
             "redis": self.redis_url,
@@ -164,9 +164,9 @@ class Daemon:
         return self
 
     def wait_notified(self, line: str, *, timeout_s: float = LONG_S) -> str:
-        """Waits for a datagram with *line* in it (``READY=1``, ``STOPPING=1`` ...) and returns that datagram.
+        """Waits for a systemd notification that has ``line``, such as ``READY=1``, and returns it whole.
 
-        Fails with the end of the log if the daemon ends before, or in time does not say it.
+        Fails with the end of the log if the daemon exits first, or the time runs out.
         """
         assert self._notify is not None
         deadline = time.monotonic() + timeout_s
@@ -183,7 +183,7 @@ class Daemon:
             select.select([self._notify], [], [], 0.05)
 
     def read_notifications(self) -> list[str]:
-        """Every datagram so far, in order."""
+        """Returns all systemd notifications that the daemon has sent since its start, in order."""
         while self._notify is not None:
             try:
                 self.notifications.append(self._notify.recv(65536).decode())
@@ -215,7 +215,7 @@ class Daemon:
         return self.wait(timeout_s)
 
     def kill(self) -> None:
-        """SIGKILL to the supervisor; returns when it and the workers it had are gone."""
+        """Kills the supervisor with SIGKILL, and waits until it and its workers are gone."""
         workers = self.worker_pids()
         self.send(signal.SIGKILL)
         self.wait(LONG_S)
@@ -254,7 +254,7 @@ class Daemon:
         return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
 
     def log_tail(self, lines: int = 40) -> str:
-        """The last lines of the log, for messages."""
+        """Returns the last lines of the log, for the messages of assertions."""
         return "\n".join(self.log_text().splitlines()[-lines:])
 
     def log_records(self, event: str | None = None) -> list[dict[str, Any]]:
@@ -280,7 +280,7 @@ class Daemon:
         )
 
     def ask(self, command: str, *, timeout_s: float = LONG_S, **options: Any) -> dict[str, Any]:
-        """One request over the control socket, without a process for it; the answer, whatever it is."""
+        """Sends one request directly to the control socket, and returns the answer, even an error."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as line:
             with socket_address(self.runtime_dir / CONTROL_SOCKET) as address:
                 line.connect(address)
@@ -294,7 +294,7 @@ class Daemon:
         return answer
 
     def close(self) -> None:
-        """Ends whatever still runs."""
+        """Kills the daemon if it still runs, and waits until its descendants are gone."""
         if self._process is not None and self.returncode is None:
             os.kill(self.pid, signal.SIGCONT)
             descendants = [child.pid for child in psutil.Process(self.pid).children(recursive=True)]

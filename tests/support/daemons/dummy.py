@@ -44,7 +44,7 @@ from chronosd.supervisor.main import run  # noqa: E402
 
 
 def findings(spec: WorkerSpec) -> dict[str, Any]:
-    """What the process is: descriptors, signals, environment, session."""
+    """Returns facts about this worker process: its descriptors, signals, environment and session."""
     fds = {}
     for fd in os.listdir("/proc/self/fd"):
         try:
@@ -70,7 +70,7 @@ def findings(spec: WorkerSpec) -> dict[str, Any]:
 
 
 def target(spec: WorkerSpec) -> int:
-    """The dummy's life."""
+    """Runs a dummy worker, which behaves as its plan says, and returns its exit status."""
     base = spec.config.base
     plan = base / "dummy"
     words = (plan.read_text() if plan.exists() else os.environ.get("DUMMY", "ok")).split()
@@ -100,7 +100,7 @@ def target(spec: WorkerSpec) -> int:
 
 
 def serve(spec: WorkerSpec, options: dict[str, str]) -> int:
-    """Ready: listens to the supervisor until it is told to stop."""
+    """Follows the supervisor's orders as a ready worker, and returns the exit status."""
     cells = spec.board.cells
     while True:
         select.select([spec.link], [], [], 0.1)

@@ -19,7 +19,10 @@ def library_version():
     import yaml.late
     return f"{yaml.EDITION}/{yaml.late.EDITION}"
 """
-"""Source for handlers. The supervisor has imported the first half of the library, but not the second."""
+"""The source of a helper for handlers, which returns the versions of two modules of the library.
+
+The supervisor has imported ``yaml``, but not ``yaml.late``.
+"""
 
 
 def install_library(site: Path, version: int) -> None:
@@ -36,7 +39,11 @@ def install_library(site: Path, version: int) -> None:
 
 
 def create_environment(directory: Path) -> Path:
-    """An environment that finds the tests' packages only while it exists. Returns its site-packages."""
+    """Creates a virtual environment, and returns its site-packages.
+
+    It reaches the tests' packages through a symlink of its own, so they cannot be imported once it is
+    deleted.
+    """
     venv.create(directory, symlinks=True)
     site = directory / SITE_PACKAGES
     (directory / "shared").symlink_to(sysconfig.get_paths()["purelib"])

@@ -36,7 +36,10 @@ _READ_AT_START = ("PYTHON", "LANG", "LC_", "TZ", "LD_")
 _prctl = ctypes.CDLL(None).prctl
 
 enabled = False
-"""Set by conftest.py for each test. Benchmarks and the recorder of releases start new interpreters."""
+"""Whether programs are forked. conftest.py sets it for each test.
+
+Benchmarks and the recorder of releases leave it off, and so start new interpreters.
+"""
 
 
 class Forked:
@@ -165,7 +168,7 @@ def run(
 
 
 def stop() -> None:
-    """Ends all servers."""
+    """Ends all fork servers."""
     while _servers:
         _servers.popitem()[1].close()
 

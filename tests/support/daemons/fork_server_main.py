@@ -40,7 +40,10 @@ _prctl = ctypes.CDLL(None).prctl
 
 
 def serve(line):
-    """Returns only in a forked process, with its request and its three streams."""
+    """Forks a process for each request on the socket ``line``.
+
+    It returns only in a forked process, with the request and the descriptors of its three standard streams.
+    """
     while True:
         request, fds, _, _ = socket.recv_fds(line, 1 << 18, 3)
         if not request:
@@ -69,7 +72,7 @@ def fork_orphan():
 
 
 def enter(request, fds):
-    """Makes this process what a new interpreter would have been."""
+    """Gives a forked process the streams, directory, environment and title of a new interpreter."""
     _prctl(1, int(signal.SIGTERM), 0, 0, 0)  # PR_SET_PDEATHSIG
     for number, fd in enumerate(fds):
         os.dup2(fd, number)
@@ -103,7 +106,10 @@ def execute(first, *rest):
 
 
 def exit_early(codes):
-    """Skips the destruction of the modules, which would copy every page that is shared with the server."""
+    """Exits at once with the program's status, if that is known; it runs as the last exit handler.
+
+    That skips the destruction of the modules, which would copy every page that is shared with the server.
+    """
     if codes:
         sys.stdout.flush()
         sys.stderr.flush()

@@ -12,7 +12,10 @@ FORMS = ["daemon", "Worker", "inline"]
 
 @contextmanager
 def client_in_form(request, config, functions):
-    """A client whose tasks are run in the form ``request.param``, with these keys of chronos.yaml."""
+    """Yields a client whose tasks run in the way that ``request.param`` names, one of `FORMS`.
+
+    ``config`` has the keys of chronos.yaml, and ``functions`` are the handlers for an in-process `Worker`.
+    """
     fixture = request.getfixturevalue
     if request.param == "inline":
         with RecordingClient.from_config(fixture("daemon")(config=config).config_path, inline=True) as inline:

@@ -20,18 +20,18 @@ def pools_by_pid(daemon):
 
 
 def wait_for(daemon, what, task):
-    """The first entry of that kind that a task writes into the ledger."""
+    """Waits until a task has written a ledger entry of the type ``what``, and returns the first."""
     return wait_until(lambda: [entry for entry in daemon.ledger.entries(what) if entry.id == task.id])[0]
 
 
 def pool_serving(daemon, client, queue):
-    """The pool whose worker runs a new task of this queue."""
+    """Runs a new task in a queue, and returns the name of the pool whose worker has run it."""
     ended = wait_for(daemon, "end", client.enqueue("sync", {}, queue=queue))
     return pools_by_pid(daemon)[ended.pid]
 
 
 def wait_for_autoscaler(daemon, passes=10):
-    """Waits for more passes of the autoscaler than a growth takes."""
+    """Waits for more passes of the autoscaler than it needs to add a worker."""
     ages = [0.0]
 
     def has_passed():

@@ -1,4 +1,4 @@
-"""Dummies and real daemons that are reloaded: what the tests of it share."""
+"""Helpers for the tests of reloading, with dummy workers and with real daemons."""
 
 from __future__ import annotations
 
@@ -26,16 +26,16 @@ VERSIONED = """
 """
 KIND = {"v": "handlers:version"}
 QUIET = {"level": "info", "format": "json"}
-"""A log without the lines about each task, of which there are thousands."""
+"""Settings for ``log`` that omit the debug lines about each task, of which there are thousands."""
 
 
 def write_version(daemon: Daemon, version: object) -> None:
-    """Other code for the kind ``v``: its ledger lines say which."""
+    """Writes a new handler for the kind ``v``, which notes ``version`` in its ledger entries."""
     daemon.write_handlers(VERSIONED.format(version=version))
 
 
 def last_reload(daemon: Daemon) -> dict[str, Any]:
-    """How the last reload ended, as status tells it."""
+    """Returns the result of the last reload, from the daemon's status."""
     found: dict[str, Any] = daemon.ask("status")["reload"]["last"]
     return found
 
@@ -54,13 +54,13 @@ def kill_children(daemon: Daemon, title: str = "") -> None:
 
 
 def pairs(daemon: Daemon) -> list[str]:
-    """READY, RELOADING and STOPPING as systemd got them, in order."""
+    """Returns the daemon's READY, RELOADING and STOPPING notifications to systemd, in order."""
     words = ("READY=1", "RELOADING=1", "STOPPING=1")
     return [line for said in daemon.read_notifications() for line in said.split("\n") if line in words]
 
 
 class Load:
-    """A steady stream of tasks of kind ``v`` from a thread of its own."""
+    """A context manager that enqueues tasks of kind ``v`` at a steady rate, from its own thread."""
 
     def __init__(self, client: Client, per_s: float, max_retry: int = 0) -> None:
         self._options = {"max_retry": max_retry}
@@ -80,7 +80,7 @@ class Load:
             time.sleep(0.01)
 
     def wait_more(self, count: int) -> None:
-        """Waits until so many more have been enqueued."""
+        """Waits until ``count`` further tasks have been enqueued."""
         seen = len(self.ids)
         wait_until(lambda: len(self.ids) >= seen + count, what=f"{count} more tasks")
 
@@ -95,7 +95,7 @@ class Load:
 
 @contextlib.contextmanager
 def watched(daemon: Daemon) -> Iterator[list[int]]:
-    """How many workers were ready, asked for all the time."""
+    """Polls the number of ready workers during the block, and yields the growing list of readings."""
     ready: list[int] = []
     is_over = threading.Event()
 
@@ -114,7 +114,7 @@ def watched(daemon: Daemon) -> Iterator[list[int]]:
 
 
 def dummy(directory: Path, redis_url: str, namespace: str, plan: str = "ok", **config: Any) -> Daemon:
-    """A supervisor over dummy workers; :func:`plan` changes what the next ones do."""
+    """Returns an unstarted daemon with dummy workers; :func:`plan` changes what later workers do."""
     return Daemon(
         directory,
         redis_url=redis_url,
@@ -126,5 +126,5 @@ def dummy(directory: Path, redis_url: str, namespace: str, plan: str = "ok", **c
 
 
 def plan(daemon: Daemon, words: str) -> None:
-    """What dummies that are forked from now on do."""
+    """Sets the behaviour of the dummy workers that are forked from now on: see ``dummy.py``."""
     (daemon.directory / "dummy").write_text(words)

@@ -16,7 +16,7 @@ class Application:
         return self.client.enqueue(kind, args, **{"retention": "1h", "max_retry": 0, **options})
 
     def backlog(self, kinds, count):
-        """``count`` tasks of each kind by turns, with their number as argument."""
+        """Enqueues ``count`` tasks of each kind, alternating the kinds; each gets its number as argument."""
         options = {"retention": "1h", "max_retry": 0}
         return self.client.enqueue_many([(kind, n, options) for n in range(count) for kind in kinds])
 

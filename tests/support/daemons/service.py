@@ -1,4 +1,4 @@
-"""chronosd as a service of a private systemd: the shipped unit, with what a test changes in a drop-in."""
+"""Runs chronosd under a private systemd, with the shipped unit and a drop-in for a test's changes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Service:
         self.drop_in("tests", f"Environment={VARIABLE}=/var/lib/{self.name}/ledger")
 
     def write_config(self, **keys: Any) -> None:
-        """Writes the file that the unit names: a small set of defaults with *keys* over them."""
+        """Writes the unit's configuration file, with a few defaults that ``keys`` override."""
         defaults = {
             "namespace": self.namespace,
             "redis": self.redis_url,
@@ -54,7 +54,7 @@ class Service:
         self.write_text(yaml.safe_dump(reshape({**defaults, **keys}), sort_keys=False))
 
     def write_text(self, text: str) -> None:
-        """Writes the file that the unit names, whatever is in it."""
+        """Writes any text, even an invalid one, to the unit's configuration file."""
         self.config_path.write_text(text)
         self.config_path.chmod(0o644)
 
@@ -73,17 +73,17 @@ class Service:
     def systemctl(
         self, verb: str, *words: str, check: bool = True, timeout_s: float = LONG_S
     ) -> subprocess.CompletedProcess[str]:
-        """``systemctl VERB [WORDS] UNIT``; with *check*, its failure is the test's."""
+        """Runs ``systemctl VERB [WORDS] UNIT``. With ``check``, the test fails if the command does."""
         done = self.machine.run("systemctl", verb, *words, self.unit, check=False, timeout_s=timeout_s)
         assert not check or done.returncode == 0, f"{verb}: {done.stderr}\n{self.journal_tail()}"
         return done
 
     def start(self) -> None:
-        """Returns once systemd counts the service as started."""
+        """Starts the service, and returns once systemd counts it as started."""
         self.systemctl("start")
 
     def show(self, *properties: str) -> tuple[str, ...]:
-        """The unit's properties, in that order."""
+        """Returns the values of the named properties of the unit, in the given order."""
         lines = self.machine.run("systemctl", "show", *(f"-p{name}" for name in properties), self.unit).stdout
         found = dict(line.split("=", 1) for line in lines.splitlines())
         return tuple(found[name] for name in properties)
@@ -99,7 +99,7 @@ class Service:
 
     @property
     def main_pid(self) -> int:
-        """The supervisor. Like every process id here, as it is called outside of the private systemd."""
+        """The supervisor's pid. Like all pids of this class, it is valid outside the private systemd."""
         (inner,) = self.show("MainPID")
         for pid in self.processes():
             if _status(pid, "NSpid").split()[-1:] == [inner]:
@@ -107,7 +107,7 @@ class Service:
         raise ProcessLookupError(f"{self.unit} has no main process ({inner})")
 
     def processes(self) -> set[int]:
-        """Everything that runs for the unit."""
+        """Returns the pids of all processes in the unit's cgroup."""
         (group,) = self.show("ControlGroup")
         path = self.machine.root / f"sys/fs/cgroup{group}/cgroup.procs"
         try:  # an empty group vanishes
@@ -116,11 +116,11 @@ class Service:
             return set()
 
     def workers(self) -> set[int]:
-        """The workers among them."""
+        """Returns the pids of the unit's workers."""
         return {pid for pid in self.processes() if _status(pid, "Name") == "chronosd: worke"}
 
     def journal(self, *words: str) -> list[dict[str, Any]]:
-        """What the journal got for the unit since the test began, from it and about it, oldest first."""
+        """Returns the journal's entries from and about the unit since the test began, oldest first."""
         command = ["journalctl", "-u", self.unit, "-o", "json", "--all", f"--since=@{self._made_at:.6f}"]
         lines = self.machine.run(*command, *words).stdout.splitlines()
         return [json.loads(line) for line in lines]
@@ -133,7 +133,7 @@ class Service:
         return "\n".join(self.journal_text().splitlines()[-lines:])
 
     def remove(self) -> None:
-        """Ends it, however it stands, and removes what belongs to it."""
+        """Kills the service in whatever state it is, and removes its files and drop-ins."""
         self.systemctl("kill", "-s", "KILL", check=False)
         self.systemctl("stop", check=False)
         self.systemctl("reset-failed", check=False)

@@ -12,7 +12,7 @@ from typing import Any
 SHAPES = ("pools", "preload", "pools+preload", "new-interpreter")
 
 current = ""
-"""One of `SHAPES`, or empty."""
+"""The shape in which the current test runs: one of `SHAPES`, or empty for a plain daemon."""
 
 
 def reshape(config: dict[str, Any]) -> dict[str, Any]:

@@ -1,12 +1,12 @@
-"""A real systemd of the tests' own, booted beside the machine's (or where the machine has none).
+"""Boots a real, private systemd for the tests, whether or not the machine runs one itself.
 
-It is process 1 of namespaces of its own. Its files are the machine's with a layer in memory over them: units,
-users, and whatever services write are seen in there alone and vanish with it. The network is shared, so that
-a service reaches a server that a test has started. It needs root and the packages systemd and util-linux, and
-boots in a quarter of a second; :func:`can_boot` tells whether it does here.
+It is process 1 of its own namespaces. It sees the machine's files through an overlay in memory, so units,
+users and whatever services write exist only inside, and vanish with it. The network is shared, so that a
+service reaches a server that a test has started. It needs root and the packages systemd and util-linux, and
+boots in a quarter of a second; :func:`can_boot` tells whether it works here.
 
-The daemon is installed in there as the manual says: a virtual environment in ``/opt/chronosd``
-(made of the packages of the running Python), the shipped units, the shipped user.
+The daemon is installed inside as the manual says: a virtual environment in ``/opt/chronosd`` (made of the
+packages of the running Python), the shipped units, and the shipped user.
 """
 
 from __future__ import annotations
@@ -38,18 +38,19 @@ user=$2
 shift 2
 exec setpriv --reuid="$user" --regid="$(id -g "$user")" --init-groups "$@"
 """
-"""The two forms of sudo that the manual uses; the real one need not be installed."""
+"""A substitute for sudo, which may not be installed, with the two forms that the manual uses."""
 
 
 class NoSystemd(Exception):
-    """No private systemd can be had here; the message says why, and what would help."""
+    """A private systemd cannot boot here; the message says why, and what would help."""
 
 
 class Machine:
-    """The private systemd. ``root`` is how its files are reached from outside: no absolute links there.
+    """A private systemd, with its own view of the files and processes.
 
-    It has a web server's user, ``www-data``. Without *is_installed*, it has nothing of chronosd: no
-    environment, units or user.
+    ``root`` is the path under which its files are reached from outside; absolute symlinks do not resolve
+    correctly there. It has a web server's user, ``www-data``. Without ``is_installed``, it has nothing of
+    chronosd: no environment, units or user.
     """
 
     def __init__(self, work: Path, *, is_installed: bool = True) -> None:
@@ -58,7 +59,7 @@ class Machine:
         self._keeper: subprocess.Popen[str] | None = None
         self._init = 0
         self.environ: dict[str, str] = {}
-        """What the installed Python needs besides."""
+        """Further environment variables that the installed Python needs."""
         base = Path(sys.base_prefix)
         self._python = Path(getattr(sys, "_base_executable", sys.executable)).resolve()
         self._binds = [(str(ROOT), "/opt/chronosd-source")]
@@ -75,7 +76,7 @@ class Machine:
 
     @property
     def pid(self) -> int:
-        """The process to be waited for at the end."""
+        """The pid of the keeper, the tests' child process that runs ``systemd_boot.py``."""
         assert self._keeper is not None
         return self._keeper.pid
 
@@ -84,7 +85,7 @@ class Machine:
         return Path(f"/proc/{self._init}/root")
 
     def boot(self, timeout_s: float = LONG_S) -> Self:
-        """Starts it and waits until it is up.
+        """Boots the private systemd, and waits until it is running.
 
         Raises:
             NoSystemd: that is not possible here.
@@ -133,8 +134,10 @@ class Machine:
         return NoSystemd(said.strip() or "the private systemd did not come up")
 
     def _install(self) -> None:
-        """What the manual's page on systemd tells an administrator to do: its own commands, where they are
-        not about making the virtual environment."""
+        """Installs chronosd with the commands of the manual's page on systemd.
+
+        `make_environment` replaces the commands that create the virtual environment.
+        """
         for directory in (self.root / "etc/chronosd", self.root / "etc/credstore"):
             directory.mkdir(exist_ok=True)
             directory.chmod(0o755)
@@ -163,7 +166,7 @@ class Machine:
     def run(
         self, *words: str, check: bool = True, timeout_s: float = LONG_S
     ) -> subprocess.CompletedProcess[str]:
-        """Runs a command in there, as root; with *check*, its failure is the test's."""
+        """Runs a command as root inside the machine. With ``check``, the test fails if the command does."""
         variables = [f"{name}={value}" for name, value in (systemd_boot.ENVIRON | self.environ).items()]
         enter = ["nsenter", "-t", str(self._init), "-m", "-u", "-i", "-C", "-p", "--"]
         done = subprocess.run(
@@ -180,7 +183,7 @@ class Machine:
         return done
 
     def stop(self) -> None:
-        """Ends it with all that runs in it."""
+        """Ends the private systemd, and all processes in it."""
         if self._keeper is not None:
             self._keeper.terminate()
             self._keeper.communicate(timeout=LONG_S)
@@ -193,12 +196,12 @@ class Machine:
 
 
 def without_pip(script: str) -> str:
-    """Commands of the manual, less those that `Machine.make_environment` replaces."""
+    """Returns a script of the manual without the lines that `Machine.make_environment` replaces."""
     return "\n".join(line for line in script.splitlines() if not re.search(r" -m venv |/pip install ", line))
 
 
 def can_boot() -> bool:
-    """Tries it; only that tells what a container is allowed."""
+    """Whether a private systemd boots here. Only an attempt shows what a container permits."""
     with tempfile.TemporaryDirectory() as work:
         machine = Machine(Path(work))
         try:

@@ -1,11 +1,13 @@
-"""Boots a private systemd: run as a script by ``systemd.py``, which says what it is good for.
+"""Boots a private systemd. ``systemd.py`` runs this file as a script, and explains its purpose.
 
-Two processes. The keeper (this script) makes a mount namespace and a cgroup, forks, and waits; when it ends,
-or is told to, everything ends and nothing is left. Its child is process 1 of namespaces of its own: it lays a
-writable layer in memory over the machine's files, mounts what systemd expects to find, and becomes systemd.
+There are two processes. The *keeper* (this script) makes a mount namespace and a cgroup, forks, and waits.
+When the keeper ends or gets SIGTERM, everything inside ends too. Its child is process 1 of new namespaces: it
+mounts a writable overlay in memory over the machine's files, mounts what systemd expects to find, and
+executes systemd.
 
-argv: a directory to mount things on, and a JSON list of [source, target] to be seen read-only inside. Prints
-the process id of the new process 1; a failure is one line on stderr and exit status 1.
+The arguments are a directory to mount things on, a JSON list of [source, target] to be bound read-only
+inside, and the pid of the parent. It prints the pid of the new process 1; a failure is one line on stderr and
+exit status 1.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ TARGETS = {
     ),
     **dict.fromkeys(("shutdown.target", "umount.target", "final.target"), "DefaultDependencies=no"),
 }
-"""All that the default dependencies of a service ask for; the machine's own services stay out."""
+"""The target units that a service's default dependencies need. They start none of the machine's services."""
 JOURNAL = ("systemd-journald.service", "systemd-journald.socket", "systemd-journald-dev-log.socket")
 JOURNAL_CONF = """\
 [Journal]
@@ -124,7 +126,7 @@ def own_cgroup() -> str:
 
 
 def remove_stale(home: Path) -> None:
-    """What a keeper that was killed itself could not remove."""
+    """Removes the cgroups that earlier keepers have left behind because they were killed."""
     for left in home.glob(f"{PREFIX}*"):
         if not Path("/proc", left.name.removeprefix(PREFIX)).exists():
             remove_cgroup(left)
@@ -189,7 +191,7 @@ ENVIRON = {
 
 
 def mount_kernel(root: Path) -> None:
-    """Its own /proc; and nothing in /sys or /proc/sys can be changed for the whole machine."""
+    """Mounts a new /proc and /sys; /sys and /proc/sys are read-only, to protect the real machine."""
     mount("proc", root / "proc", "proc", NOSUID | NODEV | NOEXEC)
     for name in ("sys", "sysrq-trigger"):
         path = root / "proc" / name
@@ -236,7 +238,7 @@ def write_units(root: Path) -> None:
 
 
 def hide(directory: Path) -> None:
-    """Removes what the machine has there, in the layer over it."""
+    """Empties a directory in the overlay, which hides the real machine's files there."""
     for path, directories, files in os.walk(directory, topdown=False):
         for name in files:
             os.unlink(os.path.join(path, name))
@@ -246,7 +248,7 @@ def hide(directory: Path) -> None:
 
 
 def main() -> int:
-    # until there is something to end: the pytest that started us may be gone by then
+    # SIGTERM is blocked until there is a child to end. The pytest that started us may be gone by then.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
     die_with_parent(signal.SIGTERM, int(sys.argv[3]))
     try:

@@ -8,10 +8,10 @@ from tests.support.waiting import wait_until
 
 
 def wait_for_wakeup(redis_url, ledger, enqueue):
-    """Enqueues until three tasks in a row start before the only worker's blocking read could time out.
+    """Enqueues tasks until three in a row start before the only worker's blocking read could time out.
 
-    A worker that finds tasks only between its reads never achieves that, although a timer may wake it once.
-    A busy machine needs more tries. ``enqueue`` returns the id of a task that writes to the ledger.
+    A worker that finds tasks only between its reads never achieves that, although a timer may wake it once. A
+    busy machine needs more tries. ``enqueue`` returns the id of a task that writes to the ledger.
     """
 
     def interrupts_a_read():

@@ -9,7 +9,7 @@ from chronosd.ipc.alerts import PassSpec
 
 
 class Watched:
-    """A daemon, and what its supervisor would keep from one pass to the next."""
+    """A daemon, with the state of its alerts that its supervisor would keep from one pass to the next."""
 
     def __init__(self, daemon, urls, keys):
         self.daemon, self.memory, self.error, self.failure = daemon, {}, "", ""

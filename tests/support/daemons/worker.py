@@ -64,17 +64,17 @@ _DEFINED = re.compile(r"^(?:async )?def (\w+)", re.MULTILINE)
 
 
 class WorkerProcess:
-    """A forked ``chronosd.worker.process.main.run`` over queues of the test's own.
+    """A real worker, forked from the test's process, that serves the test's own queues.
 
     Args:
         directory: for the configuration, the handlers, the board, the log and the ledger.
-        redis: for looking, and for writing by hand what no client would.
-        url: where the worker finds its Redis, if not where ``redis`` looks (a proxy).
-        source: handlers; every top-level function is one, of the kind of its name. The usual modules, a
-            ``ledger``, and ``has_read_ahead()``, are already there. The last says whether tasks wait in the
-            worker's buffer.
-        config: top-level keys of chronos.yaml over the harness's own. Its ``handlers`` are added to those of
-            the source; ``{module}`` in a path stands for the source's module.
+        redis: a connection for reading state, and for writing what no client would.
+        url: the worker's Redis URL if it differs from ``server_url``, as with a proxy.
+        source: the handlers' code. Each public top-level function handles the kind of its name. The usual
+            modules, a ``ledger``, and ``has_read_ahead()`` are predefined. The last says whether tasks wait
+            in the worker's buffer.
+        config: top-level keys of chronos.yaml that override the defaults. Its ``handlers`` are added to those
+            of the source; ``{module}`` in a path is replaced with the source's module.
     """
 
     def __init__(
@@ -138,9 +138,10 @@ class WorkerProcess:
     # -- its life -------------------------------------------------------------------------------
 
     def start(self, *, go: bool = True, groups: bool = True, stderr: int = -1) -> Self:
-        """Forks it; by default waits until it is ready and opens the gate.
+        """Forks the worker. With ``go``, it waits until the worker is ready, and tells it to fetch.
 
-        ``stderr`` is a descriptor that it logs to instead of its file.
+        With ``groups``, the queues' consumer groups are created first. ``stderr`` is a descriptor to which
+        the worker logs instead of its file.
         """
         if groups:
             self.runner.run_many([consume.create_group(queue) for queue in self.queues.values()])
@@ -162,7 +163,7 @@ class WorkerProcess:
         code = 99
         try:
             ctypes.CDLL(None).prctl(1, int(signal.SIGKILL), 0, 0, 0)  # PR_SET_PDEATHSIG
-            gc.freeze()  # what belongs to the tests is not the worker's to traverse
+            gc.freeze()  # the worker's garbage collector must not traverse the tests' objects
             os.environ[VARIABLE] = str(self.ledger.path)
             descriptor = os.open(self.log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             os.dup2(descriptor, 1)
@@ -208,18 +209,18 @@ class WorkerProcess:
         return self._status is not None
 
     def wait(self, timeout_s: float = LONG_S) -> int:
-        """Waits for its end; returns the exit status (negative: killed by that signal)."""
+        """Waits until the worker exits; returns its exit status (negative: killed by that signal)."""
         wait_until(self._reap, timeout_s=timeout_s, what=f"the end of the worker:\n{self.log_tail()}")
         assert self._status is not None
         return self._status
 
     def drain(self, timeout: float | None = None, *, wait_s: float = LONG_S) -> int:
-        """Tells it to drain and waits for its end; returns the exit status."""
+        """Orders the worker to drain, and waits until it exits; returns its exit status."""
         assert self.link.send({"t": "drain", "timeout": timeout})
         return self.wait(wait_s)
 
     def close(self) -> None:
-        """Ends it, whatever it is doing."""
+        """Kills the worker if it still runs, and closes the link, the board and the connections."""
         if self.pid and self._status is None and not gone(self.pid):
             os.kill(self.pid, signal.SIGKILL)
         if self.pid:
@@ -233,18 +234,18 @@ class WorkerProcess:
     # -- what it is given -----------------------------------------------------------------------
 
     def enqueue(self, kind: str, args: Any = None, **options: Any) -> str:
-        """A task in the first queue, unless ``queue`` says otherwise; returns its id."""
+        """Enqueues a task, by default in the first queue, and returns its id."""
         options.setdefault("queue", self.queue.name)
         return self.client.enqueue(kind, {} if args is None else args, **options).id
 
     def enqueue_many(self, kind: str, count: int, args: Any = None, **options: Any) -> list[str]:
-        """Many equal tasks."""
+        """Enqueues ``count`` equal tasks, and returns their ids."""
         options.setdefault("queue", self.queue.name)
         tasks = [(kind, {} if args is None else args, options)] * count
         return [info.id for info in self.client.enqueue_many(tasks)]
 
     def write(self, task_id: str, msg: bytes | str | None, *, state: str = "1", **fields: Any) -> None:
-        """A task as any program might have written it: its hash and its stream entry."""
+        """Writes a task's hash and stream entry directly to the first queue, as a foreign program might."""
         values: dict[str, Any] = {"state": state, **fields}
         if msg is not None:
             values["msg"] = msg
@@ -259,7 +260,7 @@ class WorkerProcess:
         return {name.decode(): value for name, value in self.redis.hgetall(keys.task(task_id)).items()}
 
     def message(self, task_id: str, queue: str = "") -> dict[str, Any]:
-        """The task's ``msg``."""
+        """Returns the task's message, decoded from the field ``msg`` of its hash."""
         found: dict[str, Any] = json.loads(self.hash(task_id, queue)["msg"])
         return found
 
@@ -269,7 +270,7 @@ class WorkerProcess:
         return {task_id.decode() for task_id in self.redis.zrange(keys.set_of(state), 0, -1)}
 
     def pending(self, queue: str = "") -> int:
-        """How many entries are pending in the group, whoever owns them."""
+        """Returns how many entries of a queue are delivered but not acknowledged, to any consumer."""
         keys = self.queues[queue] if queue else self.queue
         return int(self.redis.xpending(keys.stream, GROUP)["pending"])
 
@@ -278,8 +279,9 @@ class WorkerProcess:
         return all(self.redis.xlen(queue.stream) == 0 for queue in self.queues.values())
 
     def wait_settled(self, timeout_s: float = LONG_S) -> None:
-        """Waits until nothing is ready and nothing pending in any queue, and the worker has been told so. It
-        must live through it.
+        """Waits until all queues' streams are empty, and the worker holds no task.
+
+        Fails if the worker exits meanwhile.
         """
 
         def done() -> bool:
@@ -291,7 +293,7 @@ class WorkerProcess:
             assert self.pending(name) == 0
 
     def forward(self) -> None:
-        """Makes every retrying task ready now, as the forwarder would in its time."""
+        """Makes every task in the state ``retry`` pending now, as the forwarder would when it is due."""
         for queue in self.queues.values():
             for task_id in self.redis.zrange(queue.retry, 0, -1):
                 self.redis.zadd(queue.retry, {task_id: 1})
@@ -306,7 +308,7 @@ class WorkerProcess:
         return int(self.board.cells[cell])
 
     def succeeded(self) -> int:
-        """How many tasks have succeeded, and Redis has confirmed it."""
+        """Returns the number of successes that Redis has confirmed to the worker."""
         return ends(self.board)[CountedOutcome.SUCCEEDED]
 
     def deliveries(self) -> int:
@@ -315,23 +317,23 @@ class WorkerProcess:
         return sum(group["entries-read"] or 0 for group in groups)
 
     def connections(self) -> list[dict[str, str]]:
-        """The worker's own connections: cycle, blocking, bodies; not its clients'."""
+        """Returns the CLIENT LIST rows of the worker's own connections, not those of its handlers."""
         return [c for c in self.redis.client_list() if c["name"] == f"chronosd:{self.consumer}"]
 
     def wait_blocked(self) -> None:
-        """Waits until it has nothing to do and waits in a blocking read."""
+        """Waits until the worker is idle in a blocking read."""
         wait_until(
             lambda: any("b" in c["flags"] for c in self.connections()),
             what=f"a blocking read:\n{self.log_tail()}",
         )
 
     def log_tail(self, lines: int = 40) -> str:
-        """The end of its log, for messages."""
+        """Returns the last lines of the worker's log, for the messages of assertions."""
         text = self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
         return "\n".join(text.splitlines()[-lines:])
 
     def log_records(self, event: str | None = None) -> list[dict[str, Any]]:
-        """Its log lines, or those of one event."""
+        """Returns the worker's JSON log records, or only those of one event."""
         text = self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
         records = [json.loads(line) for line in complete_lines(text) if line.startswith("{")]
         return [record for record in records if event is None or record["event"] == event]
@@ -345,8 +347,10 @@ class WorkerProcess:
 
 
 def _disown(keep: set[int]) -> None:
-    """In a child: lets go of every descriptor of the parent (listening proxies, locks of servers). Their
-    numbers stay taken, for objects that the child has inherited may still close them.
+    """Replaces a forked child's inherited descriptors with /dev/null, except those in ``keep``.
+
+    That releases the parent's listening proxies and the locks of its servers. The numbers stay taken, because
+    inherited objects may still close them.
     """
     null = os.open(os.devnull, os.O_RDWR)
     for name in os.listdir("/proc/self/fd"):

@@ -112,6 +112,6 @@ def audit(event, args):
 sys.addaudithook(audit)
 os.stat, os.readlink = without_proc(os.stat), without_proc(os.readlink)
 ctypes.CDLL = WithoutLinuxFunctions
-sysconfig.get_config_vars()  # the name of their file contains the platform
+sysconfig.get_config_vars()  # loaded now, since the name of their file contains the platform
 sys.modules["uvloop"] = None
 sys.platform = "freebsd14"
