@@ -1,5 +1,12 @@
-"""Support for Celery, Django and pytest, and the outbox for other applications with a database.
+"""Integrations with other libraries.
 
-The engine loads Celery's adapter and Django's support by name, when an application needs them: see
+::
+
+    celery/        runs a Celery application on chronosd
+    django/        runs Django's tasks, and enqueues tasks with Django's transactions
+    outbox         enqueues tasks with the transactions of SQLAlchemy or a database driver
+    pytest_plugin  the fixtures for an application's tests
+
+The engine imports the Celery and Django packages by name, and only when an application needs them: see
 `chronosd.handlers.loading.adapter` and `chronosd.framework`.
 """

@@ -1,8 +1,8 @@
 """Finishes a chord in Celery's Redis backend after the worker of one of its members has died.
 
-If a member without ``acks_late`` is lost after it has stored its result, its next attempt sends the callback,
-unless that is queued or has run. The callback's message therefore has the property ``chronosd_callback_of``,
-and its attempt ends by setting the group's key ``.ran`` in the backend.
+If a member without ``acks_late`` is lost after it has stored its result, its next attempt sends the chord's
+callback, unless the callback is queued or has run. To record that it has run, the callback's message gets the
+property ``chronosd_callback_of``, and its attempt ends by setting the group's key ``.ran`` in the backend.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from chronosd.client.client import Client
 from chronosd.contrib.celery.messages import CALLBACK_OF, OwnChord, own_chord, task_ids
 
 _RAN = ".ran"
-"""The suffix of the backend's key that says that a chord's callback has run."""
+"""The suffix of the key in the result backend that records that a chord's callback has run."""
 
 _RAN_KEPT_S = 86400
 
@@ -28,7 +28,10 @@ _log = log.get_logger("chronosd.worker")
 
 
 def watch_for_callback(request: Request) -> None:
-    """Call it before each attempt. If the attempt sends its chord's callback, the transport labels that."""
+    """Sets `own_chord`, so that the transport can label the chord's callback if this attempt sends it.
+
+    Call this before each attempt.
+    """
     match request.group and request.message.payload:
         case [_, _, {"chord": {"options": {"task_id": callback_id}}}]:
             own_chord.set(OwnChord(request.group, callback_id))
@@ -37,9 +40,10 @@ def watch_for_callback(request: Request) -> None:
 
 
 def note_run(request: Request) -> None:
-    """Call it before an attempt ends. If the task is a chord's callback, this records that it has run.
+    """If the task is a chord's callback, records in the result backend that it has run.
 
-    Its state cannot prove that, because it is PENDING again after ``Ignore``, ``replace`` or ``forget``.
+    Call this before an attempt ends. The task's Celery state cannot serve as that record, because the state
+    is PENDING again after ``Ignore``, ``replace`` or ``forget``.
     """
     group_id = request.message.properties.get(CALLBACK_OF)
     if not group_id or request.ignore_result:  # `_is_sent` does not ask about a callback without a result
@@ -50,11 +54,11 @@ def note_run(request: Request) -> None:
 
 
 def seconds_to_wait(request: Request, client: Client) -> float:
-    """For how long the claim of a dead worker would keep this member from sending an unsent callback.
+    """Returns how long a chord member must wait until a dead worker's claim on the callback expires, or 0.
 
     In Celery 5.7, the last member claims the callback for some seconds before it sends it. An attempt that
-    finds the claim sends nothing, and no other member is left to do so. If the callback may have been sent,
-    the member must not wait, because it would then send it again.
+    finds the claim sends nothing, and no other member is left to send the callback. The result is also 0 if
+    the callback may have been sent, because the member would send it again after the wait.
     """
     backend = request.task.backend
     if not (request.chord and request.group and isinstance(backend, RedisBackend)):
@@ -73,9 +77,9 @@ def seconds_to_wait(request: Request, client: Client) -> float:
 
 
 def complete(request: Request, result: Any, client: Client) -> None:
-    """The worker may have died between storing a member's result and counting it.
+    """Counts a member's stored success towards its chord, in case its worker died before doing so.
 
-    Counting it again is safe only if the backend ignores a repetition, and the callback is not sent yet.
+    This does nothing unless the backend ignores a repeated count, and the callback is known to be unsent.
     """
     backend = request.task.backend
     if not (request.chord and isinstance(backend, RedisBackend) and _counts_once(backend)):
@@ -85,12 +89,16 @@ def complete(request: Request, result: Any, client: Client) -> None:
 
 
 def _counts_once(backend: RedisBackend) -> bool:
-    """An ordered chord keeps its members in a set. Since Celery 5.7, a script does that for every chord."""
+    """Whether the backend counts a chord member only once, even if the member is reported twice."""
+    # An ordered chord keeps its members in a set. Since Celery 5.7, a script does that for every chord.
     return bool(backend._chord_zset) or hasattr(backend, "_chord_part_return_script")
 
 
 def _is_sent(request: Request, client: Client) -> bool | None:
-    """Whether the chord's callback was sent; None if unknown, as for a chain, or a task without a result."""
+    """Whether the chord's callback was sent.
+
+    The result is None if that is unknown, for example if the callback is a chain or ignores its result.
+    """
     callback = maybe_signature(request.chord, app=request.app)
     task = callback.app.tasks.get(callback.task)
     if callback.subtask_type or task is None or callback.options.get("ignore_result", task.ignore_result):

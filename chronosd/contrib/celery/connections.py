@@ -1,8 +1,9 @@
 """Keeps workers from sharing the connections that ``worker_ready`` opens before the fork: see ``ready``.
 
-Processes that share a connection read each other's replies. SQLAlchemy's connections are closed, since it
-reconnects, and the template closes Django's in any case. Any other is disconnected after the fork: its
-library reconnects, or raises. A daemon's only worker keeps those, until a task is cut short.
+Processes that share a connection would read each other's replies. SQLAlchemy's connections are closed before
+the fork, because SQLAlchemy reconnects, and the template closes Django's connections anyway. Other
+connections are disconnected after the fork, so their library reconnects or raises. If a daemon has only one
+worker, that worker keeps them, until a worker dies or a task is interrupted.
 """
 
 from __future__ import annotations
@@ -28,11 +29,17 @@ class EarlyConnections:
 
     def __init__(self) -> None:
         self.has_threads = False
-        """The block has also left threads, which stay in the template and may use the connections."""
+        """Whether the block has also started threads.
+
+        They stay in the template, and may use the connections.
+        """
         self._sockets: dict[int, str] = {}
-        """What each descriptor refers to."""
+        """Each connection's socket, such as ``socket:[1234]``, keyed by its file descriptor."""
         self._users = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("i")
-        """The pids of the workers that have inherited them and not exited normally; shared by all forks."""
+        """The pids of the workers that have inherited the connections and have not exited normally.
+
+        All forked processes share this memory. A free element is 0.
+        """
 
     @contextmanager
     def noting(self, *, will_fork: bool) -> Iterator[None]:
@@ -48,9 +55,10 @@ class EarlyConnections:
             _close_sqlalchemy()
 
     def inherit(self) -> None:
-        """In a daemon's only worker: keeps the connections, unless an earlier worker has died with them.
+        """Lets a daemon's only worker keep the connections, unless an earlier worker has died.
 
-        Its task may have left a transaction open, which survives because the template holds the connection.
+        In that case they are disconnected. The dead worker's task may have left a transaction open, which
+        would survive because the template still holds the connection.
         """
         if not (descriptors := self._descriptors()):
             return
@@ -77,7 +85,7 @@ class EarlyConnections:
                 os.dup2(ours.fileno(), fd, inheritable=False)
 
     def _descriptors(self) -> list[int]:
-        """Those that are still open."""
+        """Returns the file descriptors of the noted connections that are still open."""
         return list(dict(self._sockets.items() & Resources().descriptors.items())) if self._sockets else []
 
 
@@ -89,7 +97,7 @@ def _exists(pid: int) -> bool:
 
 
 def _is_connection(fd: int) -> bool:
-    """False for a listener, a datagram socket, or one of a pair."""
+    """Whether a socket is a connected stream; False for a listener, a datagram socket or a pair."""
     with suppress(OSError), socket_copy(fd) as copy:
         return copy.type == socket.SOCK_STREAM and bool(copy.getpeername())
     return False

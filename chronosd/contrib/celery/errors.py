@@ -1,4 +1,4 @@
-"""The error for what chronosd cannot do for Celery."""
+"""The exception for Celery features that chronosd does not support."""
 
 from __future__ import annotations
 
@@ -6,4 +6,4 @@ from chronosd.errors import ChronosError
 
 
 class NotSupported(ChronosError):
-    """A feature of Celery that needs Celery's own broker or worker. The text names the replacement."""
+    """Raised for a feature that needs Celery's own broker or worker. The message names a replacement."""

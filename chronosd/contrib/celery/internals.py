@@ -1,13 +1,14 @@
 """The private names of Celery and kombu that the adapter uses, and the versions with which it is tested.
 
 Any release of those libraries may rename them, and most are first used by a rare event, such as a revocation.
-So ``check`` and the start look for all of them. A missing name gets a warning, because the application may
-never need it. If loading the application needs the name, ``check`` and the start fail. The adapter uses no
-private name of billiard.
+So ``check`` and the daemon's start look for all of them. A missing name only gets a warning, because the
+application may never need it. If loading the application needs the name, ``check`` and the start fail. The
+adapter uses no private name of billiard.
 
 The mode ``greenlets`` also uses private names of the standard library.
 
-Formats are not checked: the tracer's result, the revoke message, and the key of a chord's claim (``.c``).
+These private formats are not checked: the tracer's result, the revoke message, and the key of a chord's claim
+(``.c``).
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class PrivateName(NamedTuple):
 
     module: str
     path: str
-    """``name`` or ``Class.name``."""
+    """The name within the module: ``name`` or ``Class.name``."""
     needed_for: str
     since: tuple[int, int] = OLDEST_CELERY
     """The first tested version of Celery that has it."""
@@ -119,7 +120,10 @@ def warnings(*, has_greenlets: bool = False) -> Iterator[str]:
 
 @contextmanager
 def explaining_errors() -> Iterator[None]:
-    """Puts the warning into the error, if a missing name ends the start before any warning is shown."""
+    """Replaces an AttributeError that a missing private name has caused with one that explains the cause.
+
+    Such an error can end the daemon's start before `warnings` are shown.
+    """
     try:
         yield
     except AttributeError as error:
@@ -156,7 +160,10 @@ def _exists(name: PrivateName) -> bool:
 
 
 def _is_in_code(name: PrivateName) -> bool:
-    """Reads the module's code without running it, so that workers import nothing that they do not need."""
+    """Whether a module's bytecode defines the name.
+
+    The module is not executed, so that workers import nothing that they do not need.
+    """
     try:
         if (spec := find_spec(name.module)) is None:
             return False
@@ -170,12 +177,15 @@ def _is_in_code(name: PrivateName) -> bool:
             for part in _nested(code)
             if part.co_qualname.partition(".")[0] == class_name
         )
-    except Exception:  # an application's import hook need not provide code, which proves nothing
+    except Exception:  # an import hook need not provide code, so assume that the name exists
         return True
 
 
 def _defines(code: CodeType, name: str) -> bool:
-    """Reading the name does not count, because it may be another object's, such as ``task.on_failure``."""
+    """Whether the bytecode defines or assigns ``name``.
+
+    A read does not count, because it may refer to another object's attribute, such as ``task.on_failure``.
+    """
     return name in code.co_names and any(
         instruction.opname in ("STORE_NAME", "STORE_ATTR") and instruction.argval == name
         for instruction in dis.get_instructions(code)

@@ -1,7 +1,7 @@
-"""Tells Celery of a task that has not ended in its tracer, as the main process of ``celery worker`` would.
+"""Reports lost and stopped tasks to Celery, as the main process of ``celery worker`` would.
 
-After a worker's death, the task's next attempt does that instead of running it. After a stop, such as at a
-time limit, a new worker does it at once: see `chronosd.supervisor.processes.stopped_tasks`.
+After a worker's death, the task's next attempt reports the loss instead of running the task. After a stop,
+such as at a time limit, a new worker reports it at once: see `chronosd.supervisor.processes.stopped_tasks`.
 """
 
 from __future__ import annotations
@@ -31,12 +31,18 @@ _CUT_OFF = "A stop of the daemon cut the task off; raise shutdown_timeout to let
 class _CurrentException(ExceptionInfo):  # type: ignore[misc]
     @property
     def exc_info(self) -> Any:
-        """Celery logs this. Without billiard's wrapper, Sentry recognizes a second report of the error."""
+        """The exception tuple that Celery logs, without billiard's wrapper around the error.
+
+        Sentry can then recognize a second report of the same error.
+        """
         return self.type, getattr(self.exception, "exc", self.exception), self.tb
 
 
 def report(request: Request, error: BaseException) -> BaseException | None:
-    """Tells the result backend, errbacks and signals. Returns the error, unless Celery retries the task."""
+    """Reports a task's failure to the result backend, the errbacks and the signals.
+
+    Returns the error, or None if Celery retries the task.
+    """
     events = _watch_events(request)
     try:
         raise error
@@ -47,19 +53,25 @@ def report(request: Request, error: BaseException) -> BaseException | None:
 
 
 def _watch_events(request: Request) -> list[str]:
-    """Collects the names of the request's events, which show what Celery has done."""
+    """Returns a list that collects the names of the request's later events, such as ``task-retried``."""
     events: list[str] = []
     request.send_event = lambda name, **_: events.append(name)
     return events
 
 
 def _note_logged() -> None:
-    """Sentry learns of these errors from Celery's logger, which ``disable_existing_loggers`` can silence."""
+    """Records that Celery's logger has reported the error to Sentry, unless that logger is disabled.
+
+    ``disable_existing_loggers`` can disable it.
+    """
     is_logged.set(not request_module.logger.disabled)
 
 
 def lost_error(run: Run, consequence: str) -> BaseException:
-    """The error of a task whose earlier attempt was lost. Like Celery's, it says how the worker died."""
+    """Returns the WorkerLostError for a task whose earlier attempt was lost, with the cause if it is known.
+
+    ``consequence`` ends the error's first sentence, as in "is delivered again".
+    """
     text = f"Worker exited prematurely: the task was interrupted, and {consequence}."
     error: BaseException = WorkerLostError(
         f"{text} Its last error: {run.message.last_err}" if run.message.last_err else text
@@ -68,7 +80,7 @@ def lost_error(run: Run, consequence: str) -> BaseException:
 
 
 def exit_error(raised: str) -> BaseException:
-    """The error of a task that has raised an exception such as SystemExit."""
+    """Returns the WorkerLostError for a task that has raised an exception such as SystemExit."""
     error: BaseException = WorkerLostError(f"Worker exited prematurely: the task raised {raised}.")
     return error
 
@@ -82,9 +94,10 @@ def report_termination(request: Request) -> BaseException:
 
 
 def report_stop(request: Request, client: Client, stop: Stop, detail: str) -> BaseException | None:
-    """Reports that another process has stopped the task. Returns as `report_loss` does.
+    """Reports to Celery that an earlier run of the task was stopped. Returns the error, if the task fails.
 
-    As in Celery, a stored success changes nothing: it may be that of an earlier call with the same id.
+    Unless a stop of the daemon cut the run off, a success in the result backend is ignored, as in Celery.
+    That success may belong to an earlier call with the same id.
     """
     if stop is Stop.CUT_OFF:
         return report_loss(request, client, WorkerLostError(_CUT_OFF))
@@ -96,15 +109,14 @@ def report_stop(request: Request, client: Client, stop: Stop, detail: str) -> Ba
 
 
 def _report_time_limit(request: Request, limit_s: float) -> BaseException:
-    """Celery's prefork pool calls both ``on_timeout`` and ``on_failure``, and so reports the task twice.
-
-    Since Celery 5.7 the first is enough. Before, only the second sends `task_failure` or requeues the task.
-    """
+    """Reports to Celery that a task has exceeded its hard time limit, and returns the error."""
+    # Celery's prefork pool calls both `on_timeout` and `on_failure`, and so reports the task twice. Since
+    # Celery 5.7, `on_timeout` is enough. Before, only `on_failure` sends `task_failure` or requeues the task.
     events = _watch_events(request)
     request.on_timeout(False, limit_s)
     exceeded: BaseException = TimeLimitExceeded(limit_s)
     if "task-failed" not in events:
-        request._context.update(errbacks=None, chord=None, chain=None)  # these have been told
+        request._context.update(errbacks=None, chord=None, chain=None)  # `on_timeout` has notified them
         report(request, exceeded)
     _note_logged()
     return exceeded
@@ -122,7 +134,10 @@ def report_green_time_limit(request: Request, limit_s: float) -> BaseException:
 
 
 def report_loss(request: Request, client: Client, lost: BaseException) -> BaseException | None:
-    """Reports that an earlier attempt was interrupted. Returns as `report` does; None if it had succeeded."""
+    """Reports to Celery that an earlier attempt was interrupted, and returns the error.
+
+    Returns None if that attempt had already stored a success, or if Celery retries the task.
+    """
     if _had_succeeded(request, client):
         return None
     reported = report(request, lost)
@@ -135,12 +150,15 @@ def report_loss(request: Request, client: Client, lost: BaseException) -> BaseEx
 
 
 def _had_succeeded(request: Request, client: Client) -> bool:
-    """If so, this also completes its chord. Raises RetryIn while the result backend cannot be read."""
+    """Whether the result backend has a success for the task. If so, this also counts it towards its chord.
+
+    Raises RetryIn while the result backend cannot be read.
+    """
     if request.ignore_result:
         return False
     try:
         stored = _stored_result(request)
-    except Exception as error:  # each backend has its own
+    except Exception as error:  # each backend has its own exceptions
         raise RetryIn(_BACKEND_PAUSE_S, f"cannot report the loss of its worker: {error!r}") from error
     if stored.get("status") != states.SUCCESS:
         return False
@@ -152,7 +170,7 @@ def state_of(request: Request) -> str | None:
     """The task's state in the result backend; None if that cannot be read."""
     try:
         return str(_stored_result(request).get("status", states.PENDING))
-    except Exception:  # each backend has its own
+    except Exception:  # each backend has its own exceptions
         return None
 
 

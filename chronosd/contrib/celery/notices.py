@@ -1,4 +1,4 @@
-"""Reports a task that was cancelled or deleted as revoked: see :mod:`chronosd.broker.tasks.notices`."""
+"""Reports a cancelled or deleted task to Celery as revoked: see :mod:`chronosd.broker.tasks.notices`."""
 
 from __future__ import annotations
 
@@ -23,18 +23,19 @@ from chronosd.worker.execution.run import AdaptedRun
 from chronosd.worker.steps import run_of
 
 _ANY_TASK = "celery.accumulate"
-"""Stands in for a task that the application does not have."""
+"""The built-in Celery task that is used for a notice whose task the application does not define."""
 
 _FULL = "when used memory > 'maxmemory'"
-"""In the reply of a full Redis or Valkey, whose clients differ in the exception's type."""
+"""Text in the error of a full Redis or Valkey. The exception's type differs between their clients."""
 
 _log = log.get_logger("chronosd.worker")
 
 
 def run(worker: WorkerContext, app: Celery, task: Task[Any]) -> Reported:
-    """The handler of notices. While the result backend fails, it is retried like a native task.
+    """Handles a notice: reports to Celery that the task which it describes was revoked.
 
-    A full backend is the exception, because the notices themselves may be what fills it.
+    If the result backend fails, the notice is retried like a native task. If the backend is full, the notice
+    is dropped instead, because the notices themselves may be what fills the server.
     """
     adapted = run_of(task).adapted = AdaptedRun(is_only=False)
     try:
@@ -43,7 +44,7 @@ def run(worker: WorkerContext, app: Celery, task: Task[Any]) -> Reported:
         _report(worker, app, task, message)
     except MessageError as error:
         raise SkipRetry(str(error)) from None
-    except Exception as error:  # each backend has its own
+    except Exception as error:  # each backend has its own exceptions
         if _FULL not in (text := describe(error)):
             raise
         _log.warning("revocation not reported, the result backend is full", error=text)
@@ -69,13 +70,13 @@ def _report(worker: WorkerContext, app: Celery, task: Task[Any], message: Messag
 
 
 def _is_superseded(request: Request, notice: Task[Any]) -> bool:
-    """Whether the result belongs to a task that was sent or rerun with this id since the deletion."""
+    """Whether the Celery id is in use again or has a final result, which the notice must not overwrite."""
     found = (notice.client.status(task_id, notice.queue).state for task_id in task_ids(str(request.id))[:1])
     is_queued = any(state not in (None, *FINAL_SETS) for state in found)
     return is_queued or state_of(request) in (states.SUCCESS, states.FAILURE)
 
 
 def _close_django_connections() -> None:
-    """Celery does so only around its tasks. A dropped connection would otherwise stay in use."""
+    """Closes Django's old and broken database connections, which Celery does only around its own tasks."""
     if (db := sys.modules.get("django.db")) and os.environ.get("DJANGO_SETTINGS_MODULE"):
         db.close_old_connections()

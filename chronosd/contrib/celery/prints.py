@@ -1,6 +1,7 @@
 """``worker_redirect_stdouts``: turns what tasks print into records of the logger ``celery.redirected``.
 
-Only where a handler or formatter of the application waits for them. Any other text stays in its stream.
+Text is redirected only if the application has a log handler or formatter that would get those records. Any
+other text stays in its stream.
 """
 
 from __future__ import annotations
@@ -19,7 +20,11 @@ _LOGGER = "celery.redirected"
 
 
 def redirect(app: Celery) -> None:
-    """Called after the receivers that may add handlers, so that those handlers have the real streams."""
+    """Replaces ``sys.stdout`` and ``sys.stderr`` with proxies that log, if the application expects that.
+
+    Call this after the signal receivers that may add log handlers, so that those handlers get the real
+    streams.
+    """
     if not app.conf.worker_redirect_stdouts or signals.setup_logging.has_listeners():
         return
     is_expected = (
@@ -33,7 +38,7 @@ def redirect(app: Celery) -> None:
 
 
 class _Redirected(LoggingProxy):  # type: ignore[misc]
-    """Unlike Celery's, it keeps the stream's other attributes, such as ``fileno`` and ``buffer``."""
+    """A `LoggingProxy` that keeps the stream's other attributes, such as ``fileno`` and ``buffer``."""
 
     def __init__(self, stream: TextIO, level: str | int) -> None:
         self._stream = stream
@@ -46,7 +51,7 @@ class _Redirected(LoggingProxy):  # type: ignore[misc]
 
     @property
     def is_logged(self) -> bool:
-        """Whether text becomes a record. Also read by `chronosd.log.StdlibHandler`."""
+        """Whether written text becomes a log record. `chronosd.log.StdlibHandler` also reads this."""
         return bool(self.logger.isEnabledFor(self.loglevel)) and any(
             handler.level <= self.loglevel and is_applications(handler)
             for handler in log.handlers_of(_LOGGER)

@@ -1,4 +1,4 @@
-"""Hands the replies to a control command from the channel that has sent it to the one that collects them.
+"""Passes the replies to a control command from the channel that sends it to the channel that collects them.
 
 kombu uses two connections for that, one after the other in the caller's thread.
 """
@@ -16,18 +16,21 @@ from kombu.transport import virtual
 
 @dataclass(slots=True)
 class Replies:
-    """Those that are not collected yet."""
+    """The replies to a control command that kombu has not collected yet."""
 
     bodies: deque[Any]
     consumer: tuple[virtual.Channel, Callable[[Any], None]] | None = None
 
     def deliver_next(self) -> None:
-        """Raises TimeoutError after the last one, without waiting: no other can arrive."""
+        """Passes the next reply to the consumer.
+
+        If no reply is left, this raises TimeoutError at once, because no further reply can arrive.
+        """
         if not (self.bodies and self.consumer):
             raise TimeoutError
         channel, callback = self.consumer
         message = channel.Message({"body": "", "properties": {"delivery_tag": ""}}, channel)
-        message._decoded_cache = self.bodies.popleft()  # `accept_content` may allow no serializer that fits
+        message._decoded_cache = self.bodies.popleft()  # `accept_content` may allow no fitting serializer
         callback(message)
 
 
@@ -35,5 +38,5 @@ awaited: ContextVar[Replies | None] = ContextVar("chronosd_celery_replies", defa
 
 
 def offer(bodies: Iterable[Any]) -> None:
-    """Keeps the replies to the command that this thread is sending."""
+    """Stores the replies to the command that this thread is sending, until kombu collects them."""
     awaited.set(Replies(deque(bodies)))

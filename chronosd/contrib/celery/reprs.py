@@ -14,7 +14,7 @@ from celery.app import trace
 
 
 def install() -> None:
-    """Called in each worker."""
+    """Installs the signal receiver and the log filter that hide the arguments. Each worker calls this."""
     signals.before_task_publish.connect(_copy_to_retry)
     trace.logger.addFilter(_replace_in_record)
 

@@ -1,14 +1,14 @@
 """Makes Celery's retry the next attempt of the same task.
 
 The retry is enqueued like any message, so it is safe once ``retry`` has returned, even if the worker is then
-killed. The script that ends the attempt merges it into the attempt's task: see lua/retry.lua. Without that
-merge, it runs as a task of its own, at most `HOLD_S` late.
+killed. The script that ends the attempt merges the retry into the attempt's task: see lua/retry.lua. Without
+that merge, the retry runs as a task of its own, at most `HOLD_S` late.
 
-The retry remains separate if it goes to another queue, or if the attempt, after sending it, fails or
-continues for more than `HOLD_S`.
+The retry remains a separate task if it goes to another queue. It also does so if the attempt fails after
+sending it, or continues for more than `HOLD_S`.
 
-The argument ``chronosd:retries`` has Celery's count; ``retried`` only counts the lost workers of the present
-message.
+The task's argument ``chronosd:retries`` has Celery's count of retries. chronosd's own ``retried`` counts only
+the workers that the current message has lost.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from chronosd.handlers.outcome import QueuedRetry, Reported, describe, safe_str,
 from chronosd.values.payload import encode_json
 
 HOLD_S = 5.0
-"""Until it is merged, a retry waits at least this long. Otherwise another worker could take it first."""
+"""The minimum delay of a retry until it is merged. Without a delay, another worker could take it first."""
 
 
 @dataclass(slots=True)
@@ -36,15 +36,15 @@ class RetryWatch:
 
     queue: str
     headers: Mapping[str, Any]
-    """Those of the attempt's message."""
+    """The headers of the message that the attempt is running."""
     has_retried: bool = False
     handled: BaseException | None = None
-    """The exception in whose handler the retry was sent."""
+    """The exception that the task was handling when it sent the retry, if any."""
     queued: QueuedRetry | None = None
-    """None if it went to another queue."""
+    """The retry to merge into the task; None if none was sent, or if it went to another queue."""
 
     def is_retry(self, headers: Mapping[str, Any]) -> bool:
-        """Whether a message with these headers is the retry."""
+        """Whether a message with these headers is a retry of the attempt's message."""
         own = self.headers
         is_same_call = headers["id"] == own["id"] and headers["task"] == own["task"]
         return is_same_call and headers.get("retries") == (own.get("retries") or 0) + 1
@@ -53,23 +53,30 @@ class RetryWatch:
         return self.queued is None and queue == self.queue and self.is_retry(headers)
 
     def note_sent(self, headers: Mapping[str, Any]) -> None:
-        """Call it for each message that the attempt has enqueued."""
+        """Notes a message that the attempt has enqueued, and sets ``has_retried`` if it is a retry."""
         if not self.has_retried and self.is_retry(headers):
             self.has_retried, self.handled = True, sys.exception()
 
     def note_queued(self, task_id: str, payload: Mapping[str, Any], options: Mapping[str, Any]) -> None:
-        """Call it for the message that `can_merge`, with its options from before `held`."""
+        """Remembers the enqueued retry for the merge. Call this for the message that `can_merge` accepts.
+
+        ``options`` are the retry's original options, without the delay that `held` adds.
+        """
         self.queued = QueuedRetry(task_id, encode_json(payload, "args"), _due_at(options))
 
     def outcome(self, raised: Retry | None) -> Reported:
-        """The outcome of an attempt that has retried. Without an error, the task is polling."""
+        """Returns the outcome of an attempt that has sent a retry.
+
+        The outcome has no error if the task retried without an exception, as a task that polls does.
+        """
         error = self._error_of(raised)
         if isinstance(error, BaseException):
             return Reported("retried", describe(error), stack_of(error), self.queued)
         return Reported("retried", safe_str(error or ""), retry=self.queued)
 
     def _error_of(self, raised: Retry | None) -> BaseException | str | None:
-        """If an exception cannot be pickled, ``Retry.exc`` is only an instance of its base class."""
+        """Returns the exception that caused the retry, if any; only its repr if the original is lost."""
+        # If an exception cannot be pickled, `Retry.exc` is only an instance of its base class.
         if raised is None or not raised.excs:
             return self.handled
         originals = (error for error in (self.handled, raised.exc) if safe_repr(error) == raised.excs)
@@ -77,7 +84,7 @@ class RetryWatch:
 
 
 watch: ContextVar[RetryWatch | None] = ContextVar("chronosd_celery_retry", default=None)
-"""That of the running attempt."""
+"""The `RetryWatch` of the running attempt."""
 
 
 def held(options: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -1,4 +1,4 @@
-"""Where an application sends its tasks, and how often they may start, as far as its settings tell."""
+"""Finds the queue and the rate limit of each Celery task, as far as the application's settings show them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from celery.utils.time import rate
 
 
 class RateLimit(NamedTuple):
-    """A task's ``rate_limit``, in the terms of ``per_kind``."""
+    """A Celery task's ``rate_limit``, in the form that the key ``per_kind`` needs."""
 
     kind: str
     rate: str
@@ -20,12 +20,15 @@ class RateLimit(NamedTuple):
 
 
 def is_built_in(task: celery.Task) -> bool:
-    """Whether it is one of Celery's own, such as ``celery.chord_unlock``."""
+    """Whether a task is one of Celery's own, such as ``celery.chord_unlock``."""
     return bool(task.__module__.startswith("celery."))
 
 
 def route_of(app: Celery, task: celery.Task) -> dict[str, Any]:
-    """The options of a plain call, whose queue this adds to ``app.amqp.queues``; empty if unknown."""
+    """Returns the routing options for a call of the task without arguments; empty if the router fails.
+
+    As a side effect, Celery adds the route's queue to ``app.amqp.queues``.
+    """
     options = {"queue": task.queue} if getattr(task, "queue", None) else {}
     try:
         return dict(app.amqp.router.route(options, task.name, (), {}, task))
@@ -34,13 +37,13 @@ def route_of(app: Celery, task: celery.Task) -> dict[str, Any]:
 
 
 def queue_of(app: Celery, task: celery.Task) -> str | None:
-    """The queue of a plain call; None if that cannot be told."""
+    """Returns the queue for a call of the task without arguments; None if that is unknown."""
     queue = route_of(app, task).get("queue")
     return None if queue is None else str(queue.name)
 
 
 def rate_limits(app: Celery, served: Collection[str]) -> Iterator[RateLimit]:
-    """The limits that ``celery worker`` would apply in these queues."""
+    """Yields the rate limits that ``celery worker`` would apply to the tasks in the ``served`` queues."""
     if app.conf.worker_disable_rate_limits:
         return
     for task in app.tasks.values():

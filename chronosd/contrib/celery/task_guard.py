@@ -1,7 +1,8 @@
 """Guards a task's function, so that Celery's tracer stores no outcome of a task that was stopped.
 
-A task may swallow `Interrupted`, or turn it into another exception. Celery would have killed it by then, so
-the guard raises `Interrupted` again. It does the same if the task has been reported as lost in the meantime.
+A task may swallow `Interrupted`, or turn it into another exception. Celery would have killed the task by
+then, so the guard raises `Interrupted` again. The guard also raises it if the task has been reported as lost
+in the meantime.
 """
 
 from __future__ import annotations
@@ -33,24 +34,28 @@ _log = log.get_logger("chronosd.worker")
 
 @dataclass(slots=True)
 class TracedTask:
-    """A message that is in Celery's tracer."""
+    """The state of a task while Celery's tracer executes it."""
 
     task: Task[Any]
     run: Run
     request: Request
     owned_until: float
-    """No other worker can report it as lost before this time; monotonic."""
+    """The monotonic time before which no other worker can report the task as lost."""
     has_soft_limit: bool = True
     is_in_body: bool = False
     has_returned: bool = False
-    """Its function has returned, so its work is done."""
+    """Whether the task's function has returned, so that its work is done."""
     has_sent: bool = False
-    """It has sent a message."""
+    """Whether the task has sent a message."""
     revocation: str = ""
-    """The last revocation whose signal it was sent."""
+    """The stored value of the last revocation whose Unix signal was delivered to the task."""
 
     def check(self, *, is_retry: bool = False) -> None:
-        """Raises Interrupted unless the task may still decide its outcome. As in Celery, it may retry."""
+        """Raises Interrupted if the task was interrupted, or was reported as lost.
+
+        With ``is_retry``, an interruption by a time limit or a drain is tolerated, because Celery lets such a
+        task retry.
+        """
         run = self.run
         if run.is_interrupted and not (is_retry and run.cancelled in (Cancelled.TIMEOUT, Cancelled.DRAIN)):
             raise Interrupted((run.cancelled or Cancelled.LOST).value)
@@ -61,7 +66,11 @@ class TracedTask:
             raise Interrupted(Cancelled.LOST.value)
 
     def _claim_end(self) -> bool:
-        """True if Redis does not answer. Only a workflow waits out an outage, as its next message would."""
+        """Claims the right to store the task's outcome, and returns False if the task was reported as lost.
+
+        Returns True if Redis does not answer. Only a task in a workflow first waits for Redis, because its
+        next message would have to wait anyway.
+        """
         task, is_followed = self.task, any((self.request.message.payload[2] or {}).values())
         core = (outages.sending_client() if is_followed else task.client).core
         claim = adapted.claim_end(core.namespace.queue(task.queue), task.id, self.run.entry)
@@ -75,11 +84,12 @@ class TracedTask:
 
 
 traced: dict[int, TracedTask] = {}
-"""By the id of its thread."""
+"""The tasks that Celery's tracer is executing, keyed by the id of their thread."""
 
 
 def guarded_tracer(task: Any, build: Callable[[], Any]) -> Any:
-    """Builds a task's tracer, which calls the task's own ``__call__`` or keeps a reference to ``run``."""
+    """Builds a task's tracer with ``build``, so that it calls the task's function through the guard."""
+    # The tracer either calls the task's custom `__call__`, or keeps a reference to `run`.
     build()  # Sentry wraps one of them the first time
     if trace.task_has_custom(task, "__call__"):
         type(task).__call__ = _guard(type(task).__call__)
@@ -92,7 +102,11 @@ def guarded_tracer(task: Any, build: Callable[[], Any]) -> Any:
 
 
 def _guard(function: Callable[..., Any], task: Any = None) -> Callable[..., Any]:
-    """Without ``task``, the function is a method, which the classes of other tasks may inherit."""
+    """Wraps a task's function, so that `TracedTask.check` runs after it has returned or raised.
+
+    Without ``task``, the function is a method, and the task is its first argument, because other task classes
+    may inherit the method.
+    """
 
     @wraps(function)
     def guarded(*args: Any, **kwargs: Any) -> Any:
@@ -116,9 +130,10 @@ def _guard(function: Callable[..., Any], task: Any = None) -> Callable[..., Any]
 
 
 def _has_run(function: Callable[..., Any], result: object) -> bool:
-    """False for ``async def`` and generator functions, whose call runs none of their code.
+    """Whether the call that returned ``result`` has executed the function's body.
 
-    The result alone does not tell, because a plain function may return a generator after its work.
+    Calling an ``async def`` or a generator function executes none of it. The result's type alone is no proof,
+    because a plain function may return a generator after its work.
     """
     if not isinstance(result, CoroutineType | GeneratorType | AsyncGeneratorType):
         return True
@@ -131,7 +146,11 @@ def _is_deferred(function: Callable[..., Any]) -> bool:
 
 
 def check_message(headers: Mapping[str, Any], **_: Any) -> None:
-    """Receives ``before_task_publish``. A stopped task may send a clean-up, but not its own replacement."""
+    """Receives ``before_task_publish``, and keeps a stopped task from sending a message with its own id.
+
+    Such a task may still send other tasks, for example to clean up. `TracedTask.check` decides whether it may
+    retry.
+    """
     if own := traced.get(threading.get_ident()):
         own.has_sent = True
         if headers.get("id") == own.request.id:

@@ -1,7 +1,7 @@
-"""The Unix signals that a task in the main thread gets: for its ``soft_time_limit``, and from ``revoke``.
+"""Delivers Unix signals to a task in the main thread: for its ``soft_time_limit``, and from ``revoke``.
 
-The soft limit uses Celery's signal, SIGUSR1, so that the task keeps SIGALRM. The task decides what follows
-from a signal. Cancelling it would not do, because that kills a clean-up after ``kill_grace``.
+The soft limit uses SIGUSR1, as Celery does, so that the task can use SIGALRM itself. The task decides how to
+react to a signal. Cancelling the task instead would kill its clean-up code after ``kill_grace``.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ _POLL_S = 1.0
 
 @contextmanager
 def soft_limit(seconds: float, on_exceeded: Callable[[], object]) -> Iterator[None]:
-    """Raises SoftTimeLimitExceeded in the block after that time. Only for the main thread.
+    """Raises SoftTimeLimitExceeded in the block after ``seconds``. Use it only in the main thread.
 
     Args:
-        on_exceeded: called just before, in another thread.
+        on_exceeded: is called in another thread, just before the exception is raised.
     """
     main_thread = threading.get_ident()
 
@@ -54,14 +54,21 @@ def _raise(*_: object) -> NoReturn:
 
 
 def _raise_if_revoked(*_: object) -> None:
-    """Ignores any other SIGUSR1: ``systemctl kill`` sends it to all processes, but means the supervisor."""
+    """Handles SIGUSR1 by raising SoftTimeLimitExceeded, but only in a task that was revoked with a signal.
+
+    Any other SIGUSR1 is ignored: ``systemctl kill`` sends it to all processes, although it is meant for the
+    supervisor.
+    """
     own = traced.get(threading.get_ident())
     if own is not None and own.revocation and own.is_in_body:
         raise SoftTimeLimitExceeded
 
 
 def relay_revocations() -> None:
-    """From now on, delivers the signal of ``revoke`` to the task in this thread, the main thread."""
+    """Starts a thread that delivers the signals of ``revoke`` to running tasks.
+
+    Call it in the main thread.
+    """
     is_ours = getattr(signal.getsignal(signal.SIGUSR1), "__module__", "").startswith("chronosd.")
     if is_ours:  # the application's handler stays
         signal.signal(signal.SIGUSR1, _raise_if_revoked)

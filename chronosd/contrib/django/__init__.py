@@ -1,15 +1,35 @@
-"""Django: run its tasks, and enqueue tasks with its transactions.
+"""Django support: runs Django's tasks, and enqueues tasks with Django's transactions.
 
 ``django: mysite.settings`` in chronos.yaml sets Django up in the daemon, runs the tasks of its apps, and
 closes old database connections around handlers. (`setup`, `close_connections` and `close_connections_async`
-are for configurations without that key.) In a view::
+are for configurations without that key.) With this package in INSTALLED_APPS, a view can do this::
 
     with transaction.atomic():
         user = User.objects.create(...)
         welcome.using(transaction="default").enqueue(user.pk)
 
-Without ``transaction`` the task may start before the row is visible, and even if the transaction is rolled
-back. `enqueue_on_commit` does the same for a client and a kind.
+Without ``transaction``, the task may start before the row is visible, and even if the transaction is rolled
+back. To enqueue a kind with an explicit client after the commit, use `enqueue_on_commit`. The modules::
+
+    project          sets Django up for the daemon, as a `chronosd.framework.Framework`
+    discovery        finds the project's chronos.yaml, and the modules with tasks
+    decorators       detects declarations of tasks in source code
+    connections      closes old database and cache connections around handlers
+    caches           warns of caches that share chronosd's Redis database
+    database_limits  warns of databases that cannot serve the workers' concurrency
+    in_process       tracks the in-process workers of the project
+    management/      the command ``manage.py chronosd``
+
+    backend          the backend for ``django.tasks``
+    handlers         runs Django's tasks in a worker
+    results          builds Django's ``TaskResult`` from a task in Redis
+    values           converts the arguments and results of Django's tasks
+
+    on_commit        enqueues a task after a transaction's commit
+    outbox           finds and checks the outbox table in the project's databases
+    apps             the Django app, which adds the outbox table
+    models           the outbox table as a model
+    migrations/      creates the outbox table
 """
 
 from __future__ import annotations

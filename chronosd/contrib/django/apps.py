@@ -10,7 +10,7 @@ from django.core.checks import register
 
 
 class ChronosdConfig(AppConfig):  # type: ignore[misc] # Django has no types
-    """Adds the table chronosd_outbox."""
+    """The Django app that adds the table ``chronosd_outbox``."""
 
     name = "chronosd.contrib.django"
     label = "chronosd"

@@ -1,4 +1,7 @@
-"""Finds the caches that share chronosd's database. Their ``clear()`` is FLUSHDB, which ignores namespaces."""
+"""Warns of Django caches in chronosd's Redis database, because their ``clear()`` runs FLUSHDB.
+
+FLUSHDB deletes the tasks of all namespaces.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +22,13 @@ _LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _NAMES_DATABASE = re.compile(r"://[^/]+/\d|[?&]db=")
 
 _Database = tuple[str, int]
-"""The address of a server, or the name that sentinels have for it, and a database number."""
+"""A Redis database: the server's address or Sentinel master name, and the database number."""
 
 
 def cache_warnings(config: Config) -> Iterator[str]:
     """One warning for each cache in CACHES whose ``clear()`` would delete the tasks."""
     for alias, cache in settings.CACHES.items():
-        # neither a mistake in the settings nor the URL of another kind of server is ours to report
+        # ignore mistakes in the settings, and URLs of other kinds of server
         with suppress(ChronosError, AttributeError, LookupError, TypeError, ValueError):
             if (database := _database_of(cache)) and database in _own_databases(config):
                 yield (
@@ -36,7 +39,10 @@ def cache_warnings(config: Config) -> Iterator[str]:
 
 
 def _database_of(cache: Mapping[str, Any]) -> _Database | None:
-    """Where a cache writes; None if it is not in Redis. Any backend but Django's own is judged by its URL."""
+    """Returns the Redis database to which a cache writes; None for Django's other built-in backends.
+
+    A third-party backend is judged by its URL. The call raises if that is not a Redis URL.
+    """
     backend, location = cache.get("BACKEND", ""), cache.get("LOCATION")
     if not location or (backend.startswith(_BUILT_IN) and not backend.startswith(f"{_BUILT_IN}redis.")):
         return None

@@ -1,8 +1,8 @@
-"""Tells from source code which modules declare tasks, through whatever decorator the project has made.
+"""Finds the modules that declare tasks by parsing their source, also through a project's own decorators.
 
-A name is a *decorator* if it is ``chronosd.handler`` or Django's ``task``, or if its definition uses one: an
-import, a ``partial``, a function, a class or its instance. Decorators spread from module to module, and only
-files that mention one are parsed.
+A name is a *decorator* if it is ``chronosd.handler`` or Django's ``task``, or if its definition uses a
+decorator. The definition may be an import, a ``partial``, a function, a class or an instance. The search
+follows decorators from module to module, and parses only the files that mention one.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _DECORATORS = (
 _IMPORT = re.compile(rb"(?:\bfrom [\w.]+ +)?\bimport\b[ \t]*(?:\([^)]*|(?:.*\\\r?\n)*.*)")
 _KINDS = ("chronosd.Kind", "chronosd.handlers.kind.Kind")
 _REGISTRATIONS = ("schedule", "connect", "register")
-"""Methods that ordinary modules call at their top level."""
+"""The methods whose call at a module's top level does not suggest that the module is a script."""
 
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
@@ -39,7 +39,7 @@ class Source:
     text: bytes
     declares_tasks: bool = False
     script_line: int | None = None
-    """The first line that does work when the module is imported, as in a script."""
+    """The number of the first line that does work on import, as in a script; None if there is none."""
 
     @property
     def package(self) -> str:
@@ -48,7 +48,7 @@ class Source:
 
     @cached_property
     def tree(self) -> ast.Module | None:
-        """None if the file is not valid Python."""
+        """The file's syntax tree; None if the file is not valid Python."""
         with warnings.catch_warnings(action="ignore"):  # its import will warn
             try:
                 # Before Python 3.11.8, parsing can fail if another thread formats a traceback meanwhile.
@@ -60,7 +60,10 @@ class Source:
 
     @cached_property
     def all_imports(self) -> list[tuple[str, str]]:
-        """Each name that it imports, with the full name; ``*`` with that of the module."""
+        """The file's imports, as pairs of the local name and the full dotted name.
+
+        For ``from module import *``, the pair is ``("*", "module")``.
+        """
         names = []
         for node in ast.walk(self.tree) if self.tree else ():
             if isinstance(node, ast.Import):
@@ -76,7 +79,7 @@ class Source:
 
     @cached_property
     def imports(self) -> dict[str, str]:
-        """The full name for which each imported name stands."""
+        """The full dotted name of each import, keyed by its local name."""
         return dict(self.all_imports)
 
     def full_name(self, node: ast.AST) -> str:
@@ -88,7 +91,7 @@ class Source:
         return ""
 
     def is_declaration(self, use: ast.AST) -> bool:
-        """Whether a use of a decorator plainly makes a task: ``@task``, or ``task(function)``."""
+        """Whether a use of a decorator clearly declares a task, as ``@task`` and ``task(function)`` do."""
         if not isinstance(use, ast.Call):
             return True
         if not use.args or self.full_name(use.func).rpartition(".")[2][:1].isupper():  # as in Queue(settings)
@@ -98,7 +101,7 @@ class Source:
         return name in defined or (name in self.imports and ast.unparse(use.args[0]).islower())
 
     def may_use(self, full_name: str) -> bool:
-        """A quick test, without parsing."""
+        """Whether the file may refer to a dotted name. This is a quick text search, without parsing."""
         module, _, name = full_name.rpartition(".")
         if name.encode() not in self.text and b"import *" not in self.text:
             return False
@@ -126,17 +129,17 @@ def declaring_tasks(sources: Sequence[Source]) -> list[Source]:
 
 
 class _Search:
-    """The full names that are known so far."""
+    """The dotted names of the decorators and kinds that the search has found so far."""
 
     def __init__(self) -> None:
         self.decorators = set(_DECORATORS)
         self.kinds = set(_KINDS)
-        """`Kind` and its instances, whose attribute ``handler`` is a decorator."""
+        """The dotted names of `Kind` and its instances, whose attribute ``handler`` is a decorator."""
 
     def read(self, source: Source) -> None:
-        """Adds the names that a source defines, and notes in it what its import would do."""
+        """Adds a file's decorators and kinds to the search, and records the findings in ``source``."""
         if source.tree is None:
-            source.declares_tasks = True  # an import will name the mistake
+            source.declares_tasks = True  # so that importing it reports the syntax error
             return
         for known in (self.decorators, self.kinds):
             for name, origin in source.all_imports:
@@ -153,14 +156,17 @@ class _Search:
         declaring = [
             statement for statement in statements if any(map(source.is_declaration, uses[statement]))
         ]
-        # Any other call may be a factory of tasks, or the `main()` of a script: that is for the user to say.
+        # Any other call may be a factory of tasks, or the `main()` of a script, so the user must decide.
         unclear = [] if declaring else [statement for statement in statements if uses[statement]]
         work = [statement for statement in statements if _does_work(statement) and statement not in declaring]
         source.declares_tasks = bool(declaring or unclear)
         source.script_line = min((statement.lineno for statement in work + unclear), default=None)
 
     def _is_decorator(self, source: Source, node: ast.AST) -> bool:
-        """Also true of ``decorator(options)``, ``partial(decorator)`` and ``instance.method``."""
+        """Whether an expression is a known decorator, or is derived from one.
+
+        Derived forms are ``decorator(options)``, ``partial(decorator)`` and ``instance.method``.
+        """
         if source.full_name(node) in self.decorators:
             return True
         if isinstance(node, ast.Call):
@@ -177,7 +183,7 @@ class _Search:
         return source.full_name(node) in self.kinds
 
     def _uses_at_import(self, source: Source, node: ast.AST) -> Iterator[ast.AST]:
-        """The decorated definitions, and the calls of decorators. The bodies of functions do not run yet."""
+        """Yields the uses of decorators that run on import: decorated definitions, and calls."""
         children: Iterable[ast.AST] = ast.iter_child_nodes(node)
         if isinstance(node, _Definition):
             if any(self._is_decorator(source, decorator) for decorator in node.decorator_list):

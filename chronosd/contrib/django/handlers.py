@@ -1,4 +1,4 @@
-"""Runs Django's own tasks in a worker: calls their functions with their context, sends Django's signals."""
+"""Runs Django's own tasks in a worker: calls their functions, and sends Django's task signals."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def _handler_of(task: DjangoTask) -> Callable[[Task[Call]], Any]:
         try:
             value = as_received(await task.func(*attempt.args, **run.args.kwargs))
         except BaseException as error:
-            stack = error.__traceback__  # to which the threads of the receivers would add themselves
+            stack = error.__traceback__  # saved, because the receivers' threads would add their frames
             await termination.expect_signal(error)
             if attempt.has_failed(error):
                 # not asend_robust: Django's receiver would not find the exception in sys.exc_info()
@@ -84,7 +84,10 @@ def _handler_of(task: DjangoTask) -> Callable[[Task[Call]], Any]:
 
 
 def _as_enqueued(task: DjangoTask, run: Task[Call]) -> DjangoTask:
-    """The task with the changes of ``using()``; as declared if the settings do not allow those."""
+    """Returns the task with the options that the caller has set with ``using()``.
+
+    If this process's settings do not allow those options, the task is returned as it was declared.
+    """
     call = run.args
     try:
         backend = task_backends[call.backend or task.backend]
@@ -100,7 +103,7 @@ def _as_enqueued(task: DjangoTask, run: Task[Call]) -> DjangoTask:
 
 
 class _Attempt:
-    """One attempt, as Django's signals and the context of the function show it."""
+    """One attempt of a Django task, with the ``TaskResult`` that signals and the task's context get."""
 
     def __init__(self, task: DjangoTask, run: Task[Call]) -> None:
         self._run = run
@@ -115,12 +118,15 @@ class _Attempt:
         self.args += run.args.args
 
     def has_succeeded(self, value: Any) -> None:
-        """Notes the value that the function returned."""
+        """Marks the result as successful, with the value that the function returned."""
         self._end("SUCCESSFUL")
         object.__setattr__(self.result, "_return_value", value)
 
     def has_failed(self, error: BaseException) -> bool:
-        """Notes what the function raised. Returns False if the task has not ended by it."""
+        """Marks the result as failed and returns True, if the error ends the task.
+
+        Returns False, and changes nothing, if the task will run again or this worker has lost it.
+        """
         why = str(error) if isinstance(error, asyncio.CancelledError | Interrupted) else ""
         if isinstance(error, TaskLost) or why in (Cancelled.DRAIN.value, Cancelled.LOST.value):
             return False

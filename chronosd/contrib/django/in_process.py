@@ -1,4 +1,4 @@
-"""What a project needs while a `chronosd.Worker` with ``django`` configured runs in its process."""
+"""Tracks the `chronosd.Worker` instances with ``django`` configured that run in the project's own process."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ _workers: list[tuple[Path, Client]] = []
 
 @contextmanager
 def serving(config: Config, client: Client) -> Iterator[None]:
-    """Lasts as long as the worker that has this configuration and this client."""
+    """Registers an in-process worker for the length of the block, so that Django's backend uses its client.
+
+    Afterwards, it closes the database connections that tasks have left open.
+    """
     entry = (_file_of(config), client)
     _workers.append(entry)
     try:
@@ -26,7 +29,10 @@ def serving(config: Config, client: Client) -> Iterator[None]:
 
 
 def worker_client(config: Config) -> Client | None:
-    """The client of the newest worker for the same file, whose keywords may name another server."""
+    """Returns the client of the newest in-process worker for the same chronos.yaml, or None.
+
+    The worker's keyword arguments may have chosen another server than the file names.
+    """
     return next((client for file, client in reversed(_workers) if file == _file_of(config)), None)
 
 

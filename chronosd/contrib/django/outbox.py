@@ -16,12 +16,12 @@ from chronosd.client.outbox.table import TABLE
 
 
 def has_app() -> bool:
-    """Whether the project has the table: chronosd.contrib.django is in INSTALLED_APPS."""
+    """Whether ``chronosd.contrib.django``, the app with the outbox table, is in INSTALLED_APPS."""
     return bool(apps.is_installed("chronosd.contrib.django"))
 
 
 def databases() -> dict[str, Connect]:
-    """How to connect to each database that may have the table, by its alias."""
+    """Returns a function that connects to each database that may have the outbox table, keyed by alias."""
     return {alias: partial(_connect, alias) for alias in _aliases()} if has_app() else {}
 
 
@@ -31,7 +31,10 @@ def _aliases() -> Iterator[str]:
 
 
 def _connect(alias: str) -> Any:
-    """A connection of its own, which behaves as PEP 249 says. Raises NoOutbox if there is no table."""
+    """Opens a separate connection without autocommit, as in PEP 249.
+
+    Raises NoOutbox if the table is missing.
+    """
     connection = connections.create_connection(alias)
     if TABLE not in connection.introspection.table_names():
         connection.close()
@@ -43,10 +46,10 @@ def _connect(alias: str) -> Any:
 def check_tables(
     app_configs: object = None, databases: Iterable[str] | None = None, **_: object
 ) -> list[Warning]:
-    """The system check: names databases without the table.
+    """A Django system check that warns of each database that lacks the outbox table.
 
-    Not one for ``--database``: `manage.py check` would leave it out, and a missing table fails every
-    transaction with a task.
+    It is not registered as a database check, because ``manage.py check`` skips those without ``--database``.
+    It must run, because a missing table in the default database fails every transaction that enqueues a task.
     """
     if sys.argv[1:2] == ["migrate"]:
         return []  # it is about to create the table
@@ -65,6 +68,6 @@ def _lacks_table(alias: str) -> bool:
     try:
         tables = connections[alias].introspection.table_names()
     except DatabaseError:
-        return False  # it does not answer, which is for others to say
+        return False  # other code reports a database that does not answer
     # Django may read other databases that it does not migrate
     return TABLE not in tables and (alias == DEFAULT_DB_ALIAS or "django_migrations" in tables)

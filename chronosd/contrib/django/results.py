@@ -19,21 +19,24 @@ from chronosd.contrib.django.values import storable
 from chronosd.task import State
 
 _STATUS = {State.ACTIVE: "RUNNING", State.COMPLETED: "SUCCESSFUL", State.ARCHIVED: "FAILED"}
-"""The others are READY."""
+"""Django's status for a task's state. Any other state has the status READY."""
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """The arguments of one of Django's tasks, as they are stored, with what else a result has to tell."""
+    """The stored arguments of a Django task, and the other details of the call that its result reports."""
 
     args: list[Any] = field(default_factory=list)
     kwargs: dict[str, Any] = field(default_factory=dict)
     priority: int = 0
     run_after: datetime | None = None
     sent_at: datetime | None = None
-    """By the clock of the caller, whose result has the same time. None if Django did not enqueue it."""
+    """When the task was enqueued, by the caller's clock; None if Django's backend did not enqueue it.
+
+    The result that the caller got has the same time.
+    """
     backend: str = ""
-    """The alias in TASKS; empty if the project has only one."""
+    """The backend's alias in TASKS; empty if the project has only one backend."""
 
     @property
     def stored(self) -> dict[str, Any]:
@@ -43,7 +46,12 @@ class Call:
 
 
 def make_result(task: Task, task_id: str, status: str, call: Call, **facts: Any) -> TaskResult:
-    """A result with these facts, empty by default. Raises TypeError for arguments that are no JSON."""
+    """Builds a ``TaskResult``.
+
+    ``facts`` are its other fields, such as ``started_at``, which default to empty.
+
+    Raises TypeError if the arguments cannot be converted to JSON.
+    """
     empty: dict[str, Any] = {
         "enqueued_at": django_time(call.sent_at),
         "started_at": None,
@@ -64,9 +72,9 @@ def make_result(task: Task, task_id: str, status: str, call: Call, **facts: Any)
 
 
 def read_result(task: Task, found: TaskDetails, call: Call) -> TaskResult:
-    """The result of a task that Redis has."""
+    """Builds Django's ``TaskResult`` for a task that was found in Redis."""
     attempts = found.attempts
-    # Redis keeps the newest ten: the workers of earlier ones are not known
+    # Redis keeps only the newest ten attempts, so the workers of earlier ones are unknown
     workers = [""] * (attempts[-1].attempt - len(attempts) if attempts else 0)
     workers += [attempt.worker for attempt in attempts]
     started = [attempt.started_at for attempt in attempts if attempt.started_at is not None]
@@ -91,14 +99,20 @@ def read_result(task: Task, found: TaskDetails, call: Call) -> TaskResult:
 
 
 def _errors(attempts: Sequence[TaskAttempt], stack: str) -> list[TaskError]:
-    """Only the newest error that was raised has a stack."""
+    """Returns a ``TaskError`` for each attempt that did not succeed and was not postponed.
+
+    Only the newest attempt that failed or crashed gets ``stack``.
+    """
     failed = [attempt for attempt in attempts if attempt.outcome not in ("succeeded", "postponed")]
     newest = next((attempt for attempt in reversed(failed) if attempt.outcome in ("failed", "crashed")), None)
     return [_error(attempt, stack if attempt is newest else "") for attempt in failed]
 
 
 def _error(attempt: TaskAttempt, stack: str) -> TaskError:
-    """If a worker died, Redis has the cause of its death instead of an exception."""
+    """Converts an attempt's error into a ``TaskError``.
+
+    If the error is not an exception, as after a worker's death, its class is given as ``TaskFailed``.
+    """
     name = attempt.error.partition(":")[0]
     is_exception = (
         all(part.isidentifier() for part in name.split(".")) if "." in name else name in vars(builtins)
@@ -114,7 +128,7 @@ def _time(seconds: float) -> datetime | None:
 
 
 def django_time(at: datetime | None) -> datetime | None:
-    """With a time zone if Django uses them."""
+    """Converts a datetime to Django's convention: aware with ``USE_TZ``, and otherwise naive local time."""
     if at is None:
         return None
     return at.astimezone(UTC) if settings.USE_TZ else at.astimezone().replace(tzinfo=None)

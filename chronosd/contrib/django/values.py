@@ -1,7 +1,7 @@
-"""Converts the arguments and results of Django's tasks as Django's backends with a database do.
+"""Converts the arguments and results of Django's tasks as Django's database backends for tasks do.
 
-Those store ``json.dumps(normalize_json(value))``, which accepts more than chronosd's own tasks do: keys that
-are not strings become strings, and integers have any size.
+Those backends store ``json.dumps(normalize_json(value))``, which accepts more than chronosd's own tasks do:
+keys that are not strings become strings, and integers may have any size.
 """
 
 from __future__ import annotations
@@ -16,12 +16,15 @@ from chronosd.values.payload_checks import INT_MAX, INT_MIN
 
 
 def as_received(value: Any) -> Any:
-    """The value after its trip through JSON. Raises TypeError or ValueError if it has no JSON form."""
+    """Returns a value as it is after a round trip through JSON.
+
+    Raises TypeError or ValueError if the value has no JSON form.
+    """
     return json.loads(json.dumps(normalize_json(value)))
 
 
 def storable(received: Any) -> Any:
-    """A result of `as_received`, with integers beyond 64 bits in a form that chronosd stores."""
+    """Prepares a result of `as_received` for chronosd's encoder, which rejects integers beyond 64 bits."""
     if isinstance(received, dict):
         return {key: storable(item) for key, item in received.items()}
     if isinstance(received, list):

@@ -1,13 +1,14 @@
-"""Stands in for ``celery beat``: Celery's scheduler decides what is due, and chronosd only who sends it.
+"""Stands in for ``celery beat``: Celery's scheduler decides what is due, and one daemon sends it.
 
-Each daemon has a process, and the one with the lease builds the scheduler. It stores an occurrence, confirms
-its lease, and only then sends the task. A later leader reads the store after it has taken the lease, so it
-never finds that occurrence due again. A process leads only once::
+Each daemon has a beat process. The process that holds the lease is the *leader*, and only the leader builds
+the scheduler. It stores an occurrence, confirms its lease, and only then sends the task. A later leader reads
+the stored times after it has taken the lease, so it never finds that occurrence due again. A process that
+loses the lease exits. The modules::
 
     process     waits for the lease, and runs the scheduler
-    lease       keeps the lease, and ends a process that has lost it
-    schedulers  makes the application's scheduler store each occurrence first
+    lease       renews the lease, and ends a process that has lost it
+    schedulers  makes the application's scheduler store each occurrence before it sends the task
     stages      notices that the leader belongs to another stage of the application
     separate    in a separate ``celery beat``: makes the daemons wait, and waits for Redis
-    findings    what ``chronosd check`` says of the scheduler
+    findings    checks the scheduler for ``chronosd check``
 """

@@ -1,4 +1,4 @@
-"""What ``chronosd check`` says of the scheduler, which is imported only if ``beat`` is configured."""
+"""Checks Celery's beat scheduler for ``chronosd check``, importing it only if ``beat`` is configured."""
 
 from __future__ import annotations
 
@@ -17,11 +17,14 @@ _SCHEDULERS = {
     "django_celery_beat": "django_celery_beat.schedulers:DatabaseScheduler",
     "redbeat": "redbeat.RedBeatScheduler",
 }
-"""By package. They are often chosen with ``celery beat -S``, which the settings do not show."""
+"""The ``beat_scheduler`` of each well-known package, keyed by the package's name.
+
+Users often choose these schedulers with ``celery beat -S``, so the settings may not name them.
+"""
 
 
 def problems(app: Celery, config: Config) -> Iterator[str]:
-    """Why the scheduler cannot run."""
+    """Yields an error message if ``beat`` is configured, but ``beat_scheduler`` cannot be used."""
     if config.beat:
         try:
             _packages(app)
@@ -30,7 +33,7 @@ def problems(app: Celery, config: Config) -> Iterator[str]:
 
 
 def warnings(app: Celery, config: Config) -> Iterator[str]:
-    """The stores of entries that the scheduler would not read."""
+    """Warns if django_celery_beat or RedBeat is imported, but ``beat_scheduler`` does not use it."""
     if not config.beat or any(problems(app, config)):
         return
     for package, scheduler in _SCHEDULERS.items():
@@ -40,7 +43,7 @@ def warnings(app: Celery, config: Config) -> Iterator[str]:
 
 
 def meaning(app: Celery, config: Config) -> Iterator[str]:
-    """Who sends the periodic tasks, if there seem to be any."""
+    """Yields a phrase for ``chronosd check`` that says which process sends the periodic tasks, if any."""
     if config.beat:
         name = f"is named {app.main!r}" if app.main else "has no name"
         yield f"of all daemons whose application {name}, one runs beat, with {app.conf.beat_scheduler}"

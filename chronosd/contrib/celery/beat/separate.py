@@ -1,6 +1,8 @@
-"""In a separate ``celery beat``: makes the daemons' beat wait, and lets its own messages wait for Redis.
+"""Support for a separate ``celery beat`` process that sends its tasks through chronosd's transport.
 
-It never waits for the lease, so it sends whatever it would send without the daemons.
+The process seizes beat's lease, so that the daemons' beat processes wait. It never waits for the lease
+itself, so it sends the same tasks as it would without the daemons. While Redis is down, it retries its
+messages.
 """
 
 from __future__ import annotations
@@ -24,13 +26,18 @@ from chronosd.errors import BrokerError, ChronosError
 from chronosd.functions.default_client import default_client
 
 NAME = "celery beat"
-"""How its name as a leader begins."""
+"""The prefix of the leader's name while a separate ``celery beat`` holds the lease."""
 
 _RETRY_S = 2.0
 
 
 def watch() -> None:
-    """Called when the transport is imported. ``celery -q beat`` does that only for its first due task."""
+    """Arranges for `handle_beat_init` to run if this process is a ``celery beat``.
+
+    It is called when the transport is imported.
+    """
+    # `celery -q beat` imports the transport only for its first due task. `beat_init` has been sent by then,
+    # so the running service is looked up on the stack.
     signals.beat_init.connect(handle_beat_init)
     if service_class := getattr(sys.modules.get("celery.beat"), "Service", None):
         for frame, _ in traceback.walk_stack(None):
@@ -46,7 +53,7 @@ def handle_beat_init(sender: Any, **_: Any) -> None:
     name = f"{NAME} on {socket.gethostname()}, pid {os.getpid()}"
 
     def seize() -> None:
-        with suppress(ChronosError):  # sending a task reports it
+        with suppress(ChronosError):  # the next send of a task will report the outage
             core = default_client().core
             if not core.is_recording:
                 key = core.namespace.beat(str(sender.app.main))

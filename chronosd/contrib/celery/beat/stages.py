@@ -1,11 +1,14 @@
-"""Notices that the leader belongs to another stage of the application, such as staging beside production.
+"""Notices that beat's leader belongs to another stage of the application, such as staging or production.
 
-Stages that share a namespace and ``app.main`` share the lease, so only one of their schedules runs. The
-lease's key cannot tell them apart: with a new key, an upgrade would have two leaders.
+Stages that share a namespace and ``app.main`` also share the lease, so only one of their schedules runs. The
+stage cannot be added to the lease's Redis key: during an upgrade, the old and the new key would each have a
+leader.
 
-A daemon takes its leader for another stage if their ``task_default_queue`` differs, neither lists the other's
-default queue under ``queues``, and its own schedule needs a queue to which the leader sends nothing. It
-reports that after ten seconds.
+A daemon reports that the leader is another stage if all of these hold for ten seconds:
+
+- Their ``task_default_queue`` differs.
+- Neither lists the other's default queue under ``queues``.
+- The daemon's schedule needs a queue to which the leader sends nothing.
 """
 
 from __future__ import annotations
@@ -17,12 +20,15 @@ from chronosd.broker.tasks.beat import LEASE_S, BeatLease
 from chronosd.wording import shortened
 
 ERROR_AFTER_S = 2 * LEASE_S
-"""The lease of a killed predecessor, which may have had other settings, has expired by then."""
+"""How long another stage must lead before that is reported.
+
+The delay outlasts the lease of a killed predecessor, which may have had other settings.
+"""
 _MAX_NAME = 60
 
 
 class Stage(NamedTuple):
-    """The queues of one daemon."""
+    """The queues of one daemon, by which its deployment stage is recognized."""
 
     default: str
     """Its ``task_default_queue``."""
@@ -31,12 +37,15 @@ class Stage(NamedTuple):
     """The queues to which its scheduler would send tasks."""
 
     def encode(self) -> str:
-        """As a JSON array, to which later versions may append items."""
+        """Returns the stage as a JSON array. Later versions may append items to the array."""
         return json.dumps(self)
 
     @classmethod
     def decode(cls, encoded: str) -> Stage | None:
-        """None for a leader that stores none, such as one of version 0.8 or a separate ``celery beat``."""
+        """Parses the result of `encode`; None if it is empty or invalid.
+
+        A leader of version 0.8 and a separate ``celery beat`` publish no stage.
+        """
         try:
             default, served, targets, *_ = json.loads(encoded)
             return cls(str(default), list(map(str, served)), list(map(str, targets)))
@@ -44,20 +53,21 @@ class Stage(NamedTuple):
             return None
 
     def is_shut_out_by(self, leader: Stage) -> bool:
-        """While a deployment renames the default queue, one of its sides serves both names."""
+        """Whether ``leader`` is another stage, which sends nothing to a queue that this schedule needs."""
+        # While a deployment renames the default queue, either the old or the new daemon serves both names.
         is_same_stage = self.default in (leader.default, *leader.served) or leader.default in self.served
         return not is_same_stage and not set(self.targets).issubset(leader.targets)
 
 
 class StageWatch:
-    """Compares a process that stands by with its leader. Instants are monotonic."""
+    """Tracks how long another stage has led while this process waits. Times are from ``time.monotonic``."""
 
     def __init__(self, own: Stage) -> None:
         self._own = own
         self._shut_out_at: float | None = None
 
     def error(self, lease: BeatLease, now: float) -> str:
-        """The problem and its remedy, once another stage has led for `ERROR_AFTER_S`; otherwise empty."""
+        """Returns an error message once another stage has led for `ERROR_AFTER_S`; otherwise empty."""
         leader = Stage.decode(lease.stage)
         if leader is None or not self._own.is_shut_out_by(leader):
             self._shut_out_at = None

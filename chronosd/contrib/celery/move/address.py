@@ -1,4 +1,7 @@
-"""Chooses the server and the namespace. All stages share the file, so both come from variables."""
+"""Chooses the keys ``redis`` and ``namespace``.
+
+Both come from environment variables, because all deployment stages share the file.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,11 @@ _PROCESSES = "for the daemon and all producers"
 
 
 def add_server(document: Document, app: Celery, env: Mapping[str, str]) -> None:
-    """``env`` lacks what the application reads from a .env file, because the daemon would not see that."""
+    """Sets the key ``redis`` from the application's ``broker_url``, and adds instructions for the user.
+
+    ``env`` must not include variables that the application loads from a .env file, because the daemon would
+    not see them.
+    """
     url = _complete_url(app)
     variable = _variable_with(url, env) if url else _URL
     default = url if _is_loopback_without_secrets(url) else None
@@ -48,7 +55,7 @@ def add_server(document: Document, app: Celery, env: Mapping[str, str]) -> None:
 
 
 def _complete_url(app: Celery) -> str:
-    """``broker_url`` if chronosd can connect with that alone; else empty."""
+    """Returns the broker's URL if it is all that chronosd needs to connect; otherwise an empty string."""
     conf, url = app.conf, str(app.conf.broker_write_url)
     lacks_tls = conf.broker_use_ssl and not url.startswith(("rediss", "valkeys"))
     has_other_parts = conf.broker_password or conf.broker_user or conf.broker_port or conf.broker_vhost
@@ -62,7 +69,12 @@ def _complete_url(app: Celery) -> str:
 
 
 def _variable_with(url: str, env: Mapping[str, str]) -> str:
-    """A cache or the results may have the same URL here, and another one in production."""
+    """Returns the name of the environment variable that holds the broker's URL.
+
+    If no single variable clearly does, the result is ``CHRONOSD_REDIS_URL``.
+    """
+    # The variable for a cache or the result backend may have the same URL here, but another one in
+    # production.
     names = [name for name, value in env.items() if value == url and name.isidentifier() and name.isascii()]
     for_broker = [name for name in names if "BROKER" in name.upper()]
     general = [name for name in names if not re.search("CACHE|RESULT|BACKEND|SESSION", name.upper())]
@@ -83,7 +95,10 @@ def _is_loopback_without_secrets(url: str) -> bool:
 
 
 def add_namespace(document: Document, app: Celery) -> None:
-    """With a default, a stage that lacks the variable would run the tasks of another."""
+    """Sets the key ``namespace`` to an environment variable, if the application uses a broker key prefix.
+
+    The variable gets no default, because a stage that lacks it would then run the tasks of another stage.
+    """
     for name, prefix, rule in changed_settings(app):
         if isinstance(rule, Key) and rule.path == "namespace":
             document.keys["namespace"] = Reference(_NAMESPACE, None, example="stage")

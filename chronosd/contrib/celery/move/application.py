@@ -20,9 +20,10 @@ from chronosd.handlers.loading.imports import Importer, ImportPathError, prepend
 
 
 def search_path(command: Command, directory: Path) -> list[Path]:
-    """The command's working directory, followed by the $PYTHONPATH that it sets.
+    """Returns the command's working directory, followed by the folders that it adds to $PYTHONPATH.
 
-    It starts from the new file's ``directory`` if the application is there, and else from the current one.
+    Relative paths start from ``directory``, the folder of the new chronos.yaml, if the application is there.
+    Otherwise they start from the current directory.
     """
     package = re.split("[.:]", _app_name(command))[0]
     has_package = (directory / package).is_dir() or (directory / f"{package}.py").is_file()
@@ -36,7 +37,10 @@ def search_path(command: Command, directory: Path) -> list[Path]:
 
 
 def load(commands: Sequence[Command], folders: Sequence[Path], setup: str | None) -> tuple[Celery, str]:
-    """The application with its tasks, and its import path. Raises ChronosError or ImportPathError."""
+    """Imports the commands' application and its tasks, and returns the application and its import path.
+
+    It sets the commands' variables in ``os.environ``. Raises ChronosError or ImportPathError.
+    """
     for command in reversed(commands):
         os.environ.update(command.assigned)
         for name in command.flags:
@@ -74,7 +78,7 @@ def _find(importer: Importer, name: str) -> Celery:
 
 
 def _import_path(importer: Importer, name: str, app: Celery) -> str:
-    """``-A`` may name only a package or a module, whereas the key ``celery`` needs the attribute too."""
+    """Converts the value of ``-A`` into the form ``module:attribute``, which the key ``celery`` needs."""
     if ":" in name:
         return name
     for module in filter(sys.modules.get, (f"{name}.celery", name)):

@@ -18,25 +18,25 @@ class Reference:
     name: str
     default: str | None
     example: str = field(repr=False)
-    """Its likely value, or any valid one: the file is checked with it while the variable is not set."""
+    """The variable's likely value, or any valid one, with which the new file is validated."""
 
 
 @dataclass(slots=True)
 class Document:
-    """The keys in the order of the file."""
+    """The contents of the new chronos.yaml, and the instructions for the user."""
 
     keys: dict[str, Any] = field(default_factory=dict)
     comments: dict[str, str] = field(default_factory=dict)
-    """By the name of the key that they precede."""
+    """The comment to write above a key, keyed by the key's name."""
     steps: list[str] = field(default_factory=list)
-    """What must be done before the first start."""
+    """The instructions that the user must follow before the first start."""
     notes: dict[str, str] = field(default_factory=dict)
-    """What was not carried over as it is, each with what to do."""
+    """Advice on whatever could not be carried over unchanged, keyed by its name, such as a flag."""
     warnings: list[str] = field(default_factory=list)
-    """Settings of a Django project that would harm its tasks."""
+    """Warnings about the settings of a Django project that would harm its tasks."""
 
     def text(self) -> str:
-        """The YAML. PyYAML cannot write comments."""
+        """Returns the file's YAML. PyYAML is not used for this, because it cannot write comments."""
         return "".join(f"{line}\n" for line in self._lines(self.keys, ""))
 
     def _lines(self, section: Mapping[str, Any], indent: str) -> Iterator[str]:
@@ -51,7 +51,7 @@ class Document:
 
 
 def references(section: Mapping[str, Any]) -> Iterator[Reference]:
-    """The variables that the keys use."""
+    """Yields the references to environment variables in a section and its subsections."""
     for value in section.values():
         if isinstance(value, Reference):
             yield value

@@ -1,7 +1,7 @@
-"""Turns a command, as a deployment's file has it, into the text of a shell script.
+"""Turns a command from a deployment file, such as a Procfile or compose.yaml, into a shell script.
 
 The text is an excerpt, and often not valid YAML as a whole. So each entry that holds a part of a command is
-read by itself, and all other lines stay as they are.
+parsed by itself, and all other lines stay as they are.
 """
 
 from __future__ import annotations
@@ -23,17 +23,23 @@ _LABEL = re.compile(r"^\s*(?:ExecStart\s*=\s*[-+!:]*|command\s*=|[\w-]+:)")
 _YAML_VALUE = re.compile(r"""\s*(?:[\["'>|]|- )""")
 _BLOCK_INDICATOR = re.compile(r"^\s*[>|][-+]?")
 _BACKSLASH = re.compile(r'(?P<quoted>(?:^|-\s|[\[,])\s*"(?:\\.|[^"\\])*")|\\\n', re.DOTALL)
-"""At the end of a line, it is meant for the shell or for Docker, unless it is within YAML's double quotes."""
+"""Matches a backslash that continues a line for the shell or for Docker.
+
+The group ``quoted`` matches a string in YAML's double quotes, whose backslashes must stay.
+"""
 
 _SUPERVISORD = re.compile(r"\s*command\s*=")
 _SUPERVISORD_COMMENT = re.compile(r"(?<=\s);.*(?=\n[ \t]+[-;])")
 _SUPERVISORD_VARIABLE = re.compile(r"%\(ENV_(\w+)\)s")
 _DOUBLED_DOLLAR = re.compile(r"\$\$(?=[{(A-Za-z_])")
-"""Compose, Kubernetes and systemd leave such a variable to the shell."""
+"""Matches the ``$$`` with which Compose, Kubernetes and systemd pass a variable on to the shell."""
 
 
 def as_script(text: str) -> str:
-    """The script has no comments, and its variables have the shell's spelling."""
+    """Converts an excerpt of a deployment file into a shell script without comments.
+
+    Variables are rewritten in the shell's syntax.
+    """
     text = re.sub(r"(?<=\\)[ \t]+\n", "\n", shell.without_comments(text.replace("\r\n", "\n")))
     text = _SUPERVISORD_VARIABLE.sub(r"${\1}", _DOUBLED_DOLLAR.sub("$", text)).strip("\n")
     if _SUPERVISORD.match(text):
@@ -46,7 +52,10 @@ def as_script(text: str) -> str:
 
 
 def _with_joined_parts(lines: Sequence[str]) -> Iterator[str]:
-    """Each container's command follows the container's other lines."""
+    """Yields the lines, with each container's ``entrypoint``, ``command`` and ``args`` joined into one.
+
+    The joined command comes after the container's other lines.
+    """
     parts: dict[str, str] = {}
     number = depth = 0
     while number < len(lines):
@@ -68,7 +77,10 @@ def _with_joined_parts(lines: Sequence[str]) -> Iterator[str]:
 
 
 def _further_lines(lines: Sequence[str], depth: int) -> list[str]:
-    """The lines up to the next key. With a depth of 0, the first line may have lost its indentation."""
+    """Returns the leading lines that continue the value of a key whose indentation is ``depth``.
+
+    With a depth of 0, any key ends the value, because the excerpt's first line may have lost its indentation.
+    """
 
     def belongs_to_value(line: str) -> bool:
         key = _ANY_KEY.match(line)
@@ -93,6 +105,10 @@ def _value_as_script(text: str) -> str:
 
 
 def _item_as_script(item: str) -> str:
-    """An item is one word, unless it is the script for a shell, which the excerpt need not name."""
+    """Converts an item of a YAML command list into shell text.
+
+    The item is quoted as one word, unless it contains a Celery command. It is then a script, even if the
+    excerpt names no shell.
+    """
     is_script = re.search(r"\bcelery\s+\S", item)
     return f"\n{shell.without_comments(item)}\n" if is_script else shlex.quote(item)

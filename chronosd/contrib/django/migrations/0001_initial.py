@@ -8,7 +8,7 @@ from django.db import migrations, models
 
 
 def allow_all_characters(_: Any, schema_editor: Any) -> None:
-    """Tasks may have characters in their arguments that the application's own tables do not know."""
+    """On MySQL, converts the table to utf8mb4, because task arguments may contain any Unicode character."""
     if schema_editor.connection.vendor == "mysql":
         schema_editor.execute("ALTER TABLE chronosd_outbox CONVERT TO CHARACTER SET utf8mb4")
 

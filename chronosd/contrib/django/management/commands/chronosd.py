@@ -1,4 +1,4 @@
-"""``manage.py chronosd``: any command of chronosd, for the project's settings."""
+"""``manage.py chronosd``: runs any chronosd command with the project's settings."""
 
 from __future__ import annotations
 
@@ -17,19 +17,20 @@ from chronosd.contrib.django import discovery
 from chronosd.linux import IS_UNIX
 
 _OF_MANAGE = ("--settings", "--pythonpath")
-"""Options that manage.py has followed already."""
+"""The options that manage.py has already applied, and that are not passed on to chronosd."""
 
 
 class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
-    """Becomes ``chronosd`` with the same arguments.
+    """Replaces this process with ``chronosd``, and passes the arguments on.
 
-    It takes a new process: workers are forked, and would not see edits of what this one has imported.
+    A fresh interpreter is needed because workers are forked. They would not see later edits of the modules
+    that manage.py has imported.
     """
 
     help = "Runs a chronosd command, such as `run`, `check` or `top`, for this project."
 
     def run_from_argv(self, argv: Sequence[str]) -> None:
-        """Called by manage.py; click parses the arguments."""
+        """Starts ``chronosd`` with manage.py's arguments, bypassing Django's argument parser."""
         words, of_manage = _split_options(argv[2:])
         if config := discovery.config_file():
             os.environ.setdefault("CHRONOSD_CONFIG", str(config))
@@ -47,7 +48,7 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
 
 
 def _split_options(words: Sequence[str]) -> tuple[list[str], list[str]]:
-    """The words for chronosd, and those for manage.py."""
+    """Splits the arguments into those for chronosd and those for manage.py."""
     kept: list[str] = []
     of_manage: list[str] = []
     is_value = False
