@@ -1,4 +1,4 @@
-"""Processes as the tests see them: gone, paused, left behind."""
+"""Helpers for processes: wait for their end, pause them, and clean up those that a test leaves behind."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 _WITHOUT_OVERRIDES = ["setpriv", "--inh-caps=-all", "--bounding-set=-dac_override,-dac_read_search"]
 OBEYING = _WITHOUT_OVERRIDES if os.geteuid() == 0 else []
-"""The beginning of a command in which root, too, obeys the permissions of its own files."""
+"""A command prefix that makes even root obey file permissions; empty for other users."""
 
 OF_THE_SESSION: set[int] = set()
 """The ids of processes that may outlive a test."""
 
 
 def gone(pid: int) -> bool:
-    """Whether no process *pid* lives: it ended, whether or not somebody has waited for it."""
+    """Whether a process has ended. A zombie counts as ended."""
     try:
         return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
@@ -42,7 +42,7 @@ def paused(*pids: int) -> Iterator[None]:
     for pid in pids:
         os.kill(pid, signal.SIGSTOP)
     try:
-        # The other threads of a process run on until one of them has had the processor and taken the signal.
+        # A process's other threads keep running until one of them is scheduled and handles the signal.
         wait_until(lambda: all(map(_stands_still, pids)), what=f"the stop of {pids}")
         yield
     finally:
@@ -55,7 +55,10 @@ def _stands_still(pid: int) -> bool:
 
 
 def busy_workers(daemon) -> list[int]:
-    """The workers that hold tasks. One that is killed while it loads is restarted later each time."""
+    """Returns the pids of the daemon's workers that hold tasks.
+
+    Tests should kill only those, because killing a worker that is still loading increases its restart delay.
+    """
     return [worker["pid"] for worker in daemon.ask("status")["workers"] if worker.get("tasks")]
 
 
@@ -65,9 +68,10 @@ def adopt_orphans() -> None:
 
 
 def end_leftovers() -> list[str]:
-    """Ends and reaps every child of this process that is not in ``OF_THE_SESSION``; returns those that ran.
+    """Kills and reaps this process's children, except those in ``OF_THE_SESSION``.
 
-    Children that had ended are only reaped: a supervisor that a test killed leaves its workers to us.
+    Returns the pid and command line of each child that had to be killed. Children that have ended, or end
+    soon, are only reaped: the workers of a supervisor that a test has killed become children of this process.
     """
     from chronosd.broker.embedded.tied_process import tied_processes  # earlier releases do not have it
 
@@ -90,7 +94,7 @@ def end_leftovers() -> list[str]:
 
 
 def _ends(pid: int) -> bool:
-    """Whether a child ends by itself: with its parent, who has just gone, it is told to."""
+    """Waits up to `PROMPT_S` for a child to exit, as orphans of a daemon do, and returns whether it did."""
     until = time.monotonic() + PROMPT_S
     while time.monotonic() < until:
         time.sleep(0.01)

@@ -10,10 +10,13 @@ from typing import TypeVar
 T = TypeVar("T")
 
 LONG_S = 180.0
-"""Every timeout that is not the subject of its test: it expires only if the test fails anyway."""
+"""The value for any timeout that is not the subject of its test. It expires only if the test fails anyway."""
 
 PROMPT_S = 15.0
-"""The bound for something that must not wait. Make the wrong outcome take at least 25 s."""
+"""The time limit for an action that must not wait.
+
+Design the test so that the wrong behaviour takes at least 25 s.
+"""
 
 DEADLINE_S = 1.5
 """The timeout of a call whose deadline is the subject of the test."""

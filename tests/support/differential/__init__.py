@@ -1,12 +1,15 @@
-"""Checks the rule of waits: a handler does what the same code would do if its waits blocked.
+"""Differential tests of waits: a handler must do what the same code would do if its waits blocked.
 
-``programs``    generates the source of a handler from a seed
-``world``       the functions that such a program calls, which record their effects
-``blocking``    runs a program with a stand-in for ``task`` whose waits block
-``jobs``        the handlers that run a program in chronosd
-``comparison``  runs programs both ways, and describes the differences
-``cancelling``  cancels programs at random moments, and checks what follows
-``stopping``    also stops the daemon and times attempts out, and checks that no work follows its clean-up
+A *program* is the generated source of a handler. A *ledger* here is the file that records a program's
+*effects*, which are the calls of its step functions and children. The modules::
+
+    programs    generates the source of a handler from a seed
+    world       the functions that a program calls, which record their effects
+    blocking    runs a program with a stand-in for ``task`` whose waits block
+    jobs        the handlers that run a program in chronosd
+    comparison  runs programs both ways, and describes the differences
+    cancelling  cancels programs at random moments, and checks what runs afterwards
+    stopping    also stops the daemon and times attempts out, and checks that no work follows a clean-up
 
 The first three do not import chronosd.
 """

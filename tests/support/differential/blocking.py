@@ -1,4 +1,4 @@
-"""The reference: runs a program once, from its first line to its last, and stores nothing."""
+"""The reference implementation: runs a program once, with waits that block, and stores no steps."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.differential.world import Outage, World, answers, describe
 
 
 class ChildFailed(Exception):
-    """Has the attributes of ``chronosd.TaskFailed``."""
+    """Stands in for ``chronosd.TaskFailed``, and has its attributes ``task_id`` and ``error``."""
 
     def __init__(self, cause: Exception) -> None:
         self.task_id, self.error = "", describe(cause)
@@ -26,9 +26,9 @@ class Signal:
 
 
 class BlockingTask:
-    """Stands in for the task of a sync handler. Time passes at once, and requested signals arrive.
+    """Stands in for the task of a sync handler. Sleeps end at once, and requested signals arrive at once.
 
-    An `Outage` is retried in place.
+    A step that raises `Outage` is called again immediately.
     """
 
     def __init__(self, world: World) -> None:
@@ -59,8 +59,10 @@ class BlockingTask:
 
 
 class AsyncBlockingTask:
-    """`BlockingTask` for async handlers. Each call lets other branches run for a random number of
-    iterations."""
+    """`BlockingTask` for async handlers.
+
+    Each call lets other branches run for a random number of iterations of the event loop.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -97,7 +99,10 @@ class AsyncBlockingTask:
 
 
 def run_blocking(program: Program, ledger: Path) -> Any:
-    """The program's result, or None if it has raised. The ledger has its effects and its error."""
+    """Runs a program with blocking waits, and returns its result, or None if it has raised.
+
+    The program's effects and its error are written to the file ``ledger``.
+    """
     world = World(ledger, "blocking", pause_s=0)
 
     async def run_async() -> Any:

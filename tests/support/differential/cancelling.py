@@ -1,4 +1,4 @@
-"""Cancels programs at random moments, and checks what may follow that."""
+"""Cancels programs at random moments, and checks that only their clean-up runs afterwards."""
 
 from __future__ import annotations
 
@@ -39,12 +39,16 @@ _HOLDING = """
 
 
 def may_hang(program: Program) -> bool:
-    """Whether a branch might swallow the cancellation, and then wait for the event of a cancelled sibling."""
+    """Whether a program may hang after a cancellation.
+
+    One branch might swallow the cancellation, and then wait for an event that a cancelled branch will never
+    set.
+    """
     return "ready" in program.source and any(word in program.source for word in ("finally", "BaseException"))
 
 
 def holding(program: Program) -> Program:
-    """The same program within a block whose clean-up is the step ``release``."""
+    """Wraps a program in a ``try`` block whose clean-up is the step ``release``."""
     words = {"async_": "async ", "await_": "await "} if program.is_async else {"async_": "", "await_": ""}
     source = program.source.replace("def program()", "def inner()", 1) + _HOLDING.format(**words)
     return replace(program, source=source)
@@ -56,10 +60,10 @@ class _Run:
     ledger: Path
     task: Any
     cancel_after: int
-    """How many entries its ledger must have."""
+    """The number of ledger entries after which the task may be cancelled."""
     is_cancelled: bool = False
     was_waiting: bool = False
-    """The cancellation has found it asleep or replaying."""
+    """Whether the task was asleep, or replaying its steps, when it was cancelled."""
     sent: set[str] = field(default_factory=set)
 
     def entries(self) -> list[Entry]:
@@ -85,7 +89,7 @@ class Cancellations:
         return sum(run.was_waiting for run in self._runs)
 
     def run(self, programs: Iterable[Program]) -> None:
-        """Returns when all have ended, or none has for a long time."""
+        """Runs the programs until all have ended, or until `LONG_S` passes without any of them ending."""
         self._runs = [*map(self._start, programs)]
         running, progressed_at = self._runs, time.monotonic()
         while running and time.monotonic() - progressed_at < LONG_S:
@@ -101,7 +105,7 @@ class Cancellations:
         return _Run(program, ledger, task, random.randint(1, 12))
 
     def _advance(self, run: _Run) -> bool:
-        """Returns False once the task has ended."""
+        """Cancels the task if that is due, and sends it its signals. Returns False once it has ended."""
         state, entries = self._client.status(run.task).state, run.entries()
         if state in (None, State.COMPLETED, State.ARCHIVED):
             return False
@@ -122,7 +126,10 @@ class Cancellations:
         return self._client.core.namespace.queue("default").task(run.task.id)
 
     def rerun_all(self) -> None:
-        """Reruns dead letters in bulk, and waits until none runs. Failed children and clean-ups may run."""
+        """Reruns all dead letters in bulk, and waits until the queue is idle.
+
+        Only failed children and failed clean-ups may then have new effects.
+        """
         wait_until(self._is_idle, what="the end of all children")
         pages = [self._inspector.list_tasks("default", State.ARCHIVED)]
         while pages[-1].next:
@@ -171,10 +178,11 @@ class Cancellations:
 
 
 def _has_ended_attempt(note: bytes | None) -> bool:
-    """Whether a note was stored at the end of an attempt.
+    """Whether the task's ``ASLEEP_NOTE`` was stored at the end of an attempt, and not during one.
 
-    The notes of a running task lack these keys. It can store one before a step, or just after it has been
-    cancelled in one. Such a task may swallow the cancellation and continue.
+    Only a note from the end of an attempt has the key ``refused`` or ``failed``. A running task can also
+    store a note: before a step, or just after it was cancelled in a step. Such a task may swallow the
+    cancellation and continue.
     """
     return not {"refused", "failed"}.isdisjoint(orjson.loads(note or FORGOTTEN))
 
@@ -195,12 +203,12 @@ def _effects_after(entries: list[Entry], what: str) -> list[Entry]:
 
 
 def call_of(name: str) -> str:
-    """What identifies a call in the source, without its branch, indexes and call number."""
+    """Strips the branch, loop indexes and call number from a name: ``g1.0/s7:1#2`` becomes ``s7``."""
     return re.split(r"[:#?]", name.rpartition("/")[2])[0]
 
 
 def clean_up_calls(program: Program) -> set[str]:
-    """The calls within ``except`` and ``finally`` blocks."""
+    """Returns the `call_of` names of the calls within a program's ``except`` and ``finally`` blocks."""
     blocks = [node for node in ast.walk(ast.parse(program.source)) if isinstance(node, ast.Try)]
     sources = [ast.unparse(node) for block in blocks for node in (*block.handlers, *block.finalbody)]
     return {call_of(name) for source in sources for name in re.findall(r"'([^']*)'", source)}

@@ -50,7 +50,10 @@ def blocking_behaviour(program: Program, ledger: Path) -> Behaviour:
 
 
 def differences(expected: Behaviour, actual: Behaviour) -> list[str]:
-    """Only the effects of concurrent branches may come in another order."""
+    """Describes how the actual behaviour differs from the expected one; empty if they agree.
+
+    The effects of concurrent branches may come in any order.
+    """
     found = []
     if expected.end != actual.end:
         found += [f"expected: {expected.end}", f"actual:   {actual.end}"]
@@ -65,7 +68,7 @@ def differences(expected: Behaviour, actual: Behaviour) -> list[str]:
 
 
 def report(disagreements: Sequence[Disagreement]) -> str:
-    """Lists all seeds, and shows the shortest programs."""
+    """Returns a failure message that lists all disagreeing seeds, and shows the shortest programs."""
     seeds = sorted(disagreement.program.seed for disagreement in disagreements)
     shortest = sorted(disagreements, key=lambda disagreement: len(disagreement.program.source))
     return "\n\n".join([f"the programs with these seeds differ: {seeds}", *map(str, shortest[:_MAX_SHOWN])])
@@ -78,23 +81,26 @@ class _Run:
     task: Any
     sent: set[str] = field(default_factory=set)
     unsent: list[tuple[str, str]] = field(default_factory=list)
-    """The remaining values of the signal that was chosen last."""
+    """The names and values of the signal messages that are still to be sent."""
 
 
 @dataclass(slots=True)
 class Comparison:
-    """Runs programs with a client whose tasks are executed, and sends the signals that they ask for."""
+    """Runs programs in chronosd and with blocking waits, and finds those that behave differently.
+
+    Something must execute the tasks of ``client``. This class sends the signals that the programs ask for.
+    """
 
     client: Client
     directory: Path
     queue: str = "default"
     child_queue: str = "default"
     max_retry: int = 0
-    """Each kill uses up a retry. The error of a program or child is never retried."""
+    """The tasks' ``max_retry``. Each kill uses up a retry, but a program's own error is never retried."""
     killed: set[int] = field(default_factory=set)
     """The pids of killed workers. A call that was in flight in one of them may be repeated."""
     after_program: Callable[[int], None] = lambda ended: None
-    """Gets the number of programs that have ended."""
+    """A callback after each program, which gets the number of programs that have ended."""
     patience_s: float = LONG_S
     """If no program ends for this long, the running ones count as endless, and no more are started."""
 
@@ -121,7 +127,11 @@ class Comparison:
             time.sleep(_POLL_S)
 
     def _behaviour(self, entries: list[Entry], end: str) -> Behaviour:
-        """A program that has raised is over. If its worker is killed just then, the retry calls the step."""
+        """Builds a program's `Behaviour` from its ledger entries, and from how its task has ended.
+
+        If a worker was killed just after the program had raised, that error counts as the end. The effects of
+        the retry, which calls the failed step again, are ignored.
+        """
         for index, entry in enumerate(entries):
             if entry.what == "ended" and entry.note and entry.pid in self.killed and end != NEVER_ENDS:
                 return Behaviour(_effects(entries[:index], self.killed), f"raises {entry.note}")
@@ -134,7 +144,7 @@ class Comparison:
         return _Run(program, ledger, self.client.enqueue(call, queue=self.queue, max_retry=self.max_retry))
 
     def _advance(self, run: _Run) -> str:
-        """How the task has ended; empty if it has not."""
+        """Returns how the task has ended. If it has not, this may send a signal, and returns ""."""
         status = self.client.status(run.task)
         if status.state is State.COMPLETED:
             return f"returns {self.client.result(run.task)}"
@@ -145,7 +155,10 @@ class Comparison:
         return ""
 
     def _send_signal(self, run: _Run) -> None:
-        """Sends one at a time, so that a task that does not wake for each of its waits never ends."""
+        """Sends a few values of a signal that the program has asked for.
+
+        Signals are sent one at a time, so that a task which fails to wake for one of its waits never ends.
+        """
         entries = run.ledger.entries()
         received = {entry.note for entry in entries if entry.what == "received"}
         asked = {note.removesuffix("?#1") for note in received if note.endswith("?#1")}
@@ -166,8 +179,11 @@ def _error(entries: list[Entry]) -> str:
 
 
 def _effects(entries: list[Entry], killed: Collection[int]) -> list[str]:
-    """Leaves out each call of a killed worker that another worker has repeated for the same task and call
-    number."""
+    """Returns the names of a ledger's effects, without the calls that were lost in a kill.
+
+    A call was lost if its worker was killed, and another worker has repeated it with the same task and call
+    number.
+    """
     calls = [entry for entry in entries if entry.what == "effect"]
 
     def was_lost(index: int, call: Entry) -> bool:

@@ -15,7 +15,7 @@ from tests.support.differential.world import Outage, World
 
 _PAUSE_S = 0.004
 _LONG_PAUSE_S = 0.03
-"""Lets stops, timeouts and cancellations find an attempt in a step."""
+"""A pause that is long enough for stops, timeouts and cancellations to arrive during a step."""
 
 
 @handler("differential:child")
@@ -53,11 +53,14 @@ FUNCTIONS = (child, run_sync, run_async)
 
 @contextmanager
 def _errors_are_final() -> Iterator[None]:
-    """Retries are only for the attempts that a kill or an outage interrupts."""
+    """Keeps a program's error from being retried; an `Outage` is retried at once, like a timeout.
+
+    The task's retries are reserved for the attempts that a kill interrupts.
+    """
     try:
         yield
     except Outage as error:
-        # What a worker does at the timeout. A real one would depend on the speed of the machine.
+        # Simulates the task's timeout. A real timeout would depend on the speed of the machine.
         current_task().stored.time_out()
         raise RetryIn(0, charge=False) from error
     except Exception as error:
@@ -68,7 +71,10 @@ def _errors_are_final() -> Iterator[None]:
 
 @contextmanager
 def _timing_out_at_random() -> Iterator[None]:
-    """Does what a worker does at the timeout, in some early attempts. A real timeout would hit them all."""
+    """Simulates the task's timeout at a random moment, in the first seven attempts.
+
+    A real timeout would hit every attempt.
+    """
     task, loop = current_task(), asyncio.get_running_loop()
     run = task.stored.ledger.store.run if hasattr(task.stored, "ledger") else task.stored
     delay_s = random.uniform(0, 8 * _LONG_PAUSE_S) if task.attempt < 8 else 3600

@@ -1,12 +1,12 @@
 """Generates the source of random handlers whose effects and result do not depend on timing.
 
 Concurrent branches race only if one fails while another is at work. So a branch of a plain ``gather`` or a
-``TaskGroup`` either catches its errors, or fails once each sibling has ended or reached an endless wait.
-Likewise, only one option of a ``task.first`` can end. Where the order of branches shows, the result only says
-whether that order has stayed the same.
+``TaskGroup`` either catches its errors, or fails only after each other branch has ended or reached an endless
+wait. Likewise, only one option of a ``task.first`` can end. If a program observes the order of its branches,
+its result says only whether a replay has kept that order.
 
-The name of a step or wait begins with its branch: ``g1.0/g4.2/s7`` is in branch 2 of the fork ``g4``, which
-branch 0 of ``g1`` has started. The indexes of loops follow colons.
+A *fork* is a set of concurrent branches. The name of a step or wait begins with its branch: ``g1.0/g4.2/s7``
+is in branch 2 of the fork ``g4``, which branch 0 of ``g1`` has started. The indexes of loops follow colons.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _NOTE_ERROR = "seen.append(describe(error))"
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """``source`` defines ``program()``, which uses the names of `World.run`."""
+    """A generated handler. ``source`` defines ``program()``, whose globals `World.run` provides."""
 
     seed: int
     is_async: bool
@@ -34,8 +34,10 @@ class Program:
 
 
 def generate(seed: int, *, has_timers: bool = True) -> Program:
-    """Two of three programs are async. Without ``has_timers``, no wait ends because time has passed,
-    and nothing is retried."""
+    """Generates the program for a seed. Two of three programs are async.
+
+    Without ``has_timers``, no wait ends because time has passed, and no attempt is retried.
+    """
     is_async = seed % 3 != 0
     return Program(seed, is_async, "\n".join(_Writer(seed, is_async, has_timers).program()) + "\n")
 
@@ -54,7 +56,7 @@ class _Scope:
     indexes: str = ""
     depth: int = 0
     is_guarded: bool = False
-    """An error is probably caught. Elsewhere errors are rare, because they end the program."""
+    """Whether an error here is probably caught. Elsewhere errors are rare, because they end the program."""
     may_return: bool = True
 
     def inner(self, **changes: object) -> _Scope:
@@ -81,7 +83,7 @@ class _Writer:
         return self.function("program", body)
 
     def outermost(self, scope: _Scope) -> Lines:
-        """Forms that must not be within a ``try`` block or a branch."""
+        """Generates one of the constructs that must not be within a ``try`` block or a branch."""
         forms = [self.large_result]
         if self.has_timers:
             forms += [self.outage, self.outage_in_except]
@@ -94,13 +96,19 @@ class _Writer:
         return [f"seen.append([*map(len, {self.await_}task.step({name}, download, {name}))])"]
 
     def outage(self, scope: _Scope) -> Lines:
-        """Fails the attempt once. The step before it makes all earlier errors final."""
+        """Generates a step that fails the attempt once, with `Outage`.
+
+        A successful step precedes it, so that the retry replays all earlier errors.
+        """
         name = _literal(self.name(scope, "s"))
         failing = f"task.step({name}, act, {name}, failures=1, error=Outage)"
         return [self.noted(self.step(self.name(scope, "s"), 0)), self.noted(failing)]
 
     def outage_in_except(self, scope: _Scope) -> Lines:
-        """In an async program, the error comes from a branch, and has cancelled the step of another one."""
+        """Generates an `outage` within an ``except`` block.
+
+        In an async program, the caught error comes from one branch, and has cancelled the step of another.
+        """
         lines = [self.noted(self.step(self.name(scope, "s"), 0))]
         body = [self.await_ + self.step(self.name(scope, "s"), 1)]
         if self.is_async:
@@ -114,7 +122,7 @@ class _Writer:
         return lines + _under("try:", body) + _under("except Exception as error:", handling)
 
     def quotes(self, scope: _Scope) -> Lines:
-        """Branches append to one list. A step stores its order, which replays must arrive at too."""
+        """Generates branches that append to one list, and checks that a replay repeats the list's order."""
         bodies = {}
         for function, branch in self.fork(scope).items():
             bodies[function] = []
@@ -137,7 +145,11 @@ class _Writer:
         ]
 
     def shared_semaphore(self, scope: _Scope) -> Lines:
-        """One branch waits for a signal that the other asks for, once another task has let it pass."""
+        """Generates two branches that share a semaphore with other tasks.
+
+        The first branch waits for a signal. The second asks for that signal, but must first wait until
+        another task has released the semaphore.
+        """
         (first, waiting), (second, asking), *_ = self.fork(scope).items()
         signal = self.name(asking, "a")
         limit = "limit" if self.has_timers and self.chance(0.5) else "shared"  # a variable, or a global
@@ -185,7 +197,7 @@ class _Writer:
         return f"seen.append({self.await_}{call})"
 
     def call(self, scope: _Scope, *, may_fail: bool = True) -> tuple[Lines, str]:
-        """A step or wait as an expression, and the statements that must precede it."""
+        """Generates a step or wait, and returns the statements that must precede it, and its expression."""
         fails = may_fail and self.chance(0.45 if scope.is_guarded else 0.05)
         sort = self.random.choices(("step", "child", "timer", "signal", "race"), (5, 2, 2, 1, 1))[0]
         if sort == "race":
@@ -205,7 +217,11 @@ class _Writer:
         return f"{self.await_}task.step({_literal(signal + '?')}, act, {_literal(signal + '?')})"
 
     def race(self, scope: _Scope, fails: bool) -> tuple[Lines, str]:
-        """The option "won" is a child or a signal. Without it, the race times out."""
+        """Generates a ``task.first``, and returns the statements that must precede it, and its expression.
+
+        Only the option "won", which is a child or a signal, can end. If that option is missing, the race
+        times out.
+        """
         options, before = [f'"stop": Signal({_literal(self.name(scope, "never"))})'], []
         timeout = self.random.choice(("None", '"1h"'))
         if self.has_timers and self.chance(0.5):
@@ -223,7 +239,7 @@ class _Writer:
         return before, f"task.first({name}, {{{', '.join(options)}}}, timeout={timeout})"
 
     def messages(self, scope: _Scope) -> Lines:
-        """Takes the three values of one signal, and does other things in between."""
+        """Generates a loop that receives the three values of one signal, perhaps with work in between."""
         signal, index = self.name(scope, "queued"), f"i{next(self.numbers)}"
         inner = scope.inner(indexes=f"{scope.indexes}:{{{index}}}", may_return=False)
         step = _literal(self.name(inner, "m"))
@@ -250,7 +266,7 @@ class _Writer:
         return f'task.sleep({_literal(self.name(scope, "t"))}, "{self.random.choice((1, 20, 60))}ms")'
 
     def failure(self, scope: _Scope) -> str:
-        """A statement that raises."""
+        """Generates a statement that raises."""
         match self.random.randrange(5):
             case 0:
                 return f"raise ValueError({_literal(self.name(scope, 'e'))})"
@@ -293,7 +309,7 @@ class _Writer:
         return _under(f"for {index} in range(2):", body)
 
     def retry(self, scope: _Scope) -> Lines:
-        """Calls one step until it succeeds, at most three times."""
+        """Generates a loop that calls one step until it succeeds, at most three times."""
         index = f"i{next(self.numbers)}"
         step = self.step(self.name(scope, "s"), self.random.randint(1, 3))
         pause = self.block(scope.inner(indexes=f"{scope.indexes}:{{{index}}}"))
@@ -304,7 +320,7 @@ class _Writer:
         )
 
     def outer_step(self, scope: _Scope) -> Lines:
-        """A step whose function has steps and waits of its own."""
+        """Generates a step whose function has steps and waits of its own."""
         function = f"part{next(self.numbers)}"
         definition = self.function(function, self.block(scope.inner(may_return=True)))
         return [*definition, self.noted(f"task.step({_literal(self.name(scope, 'p'))}, {function})")]
@@ -325,7 +341,7 @@ class _Writer:
         return _under("try:", self.block(scope)) + _under("except Exception as error:", [_NOTE_ERROR])
 
     def gather_calls(self, scope: _Scope) -> Lines:
-        """Gathers steps and waits themselves."""
+        """Generates a ``gather`` whose arguments are direct calls of steps and waits."""
         returns_errors = self.chance(0.6)
         calls = [self.call(branch, may_fail=returns_errors) for branch in self.fork(scope).values()]
         asking = [line for before, _ in calls for line in before]
@@ -336,7 +352,7 @@ class _Writer:
         return [*self.branches(bodies), self.gather([f"{name}()" for name in bodies], returns_errors=True)]
 
     def join(self, scope: _Scope) -> Lines:
-        """No branch fails. A semaphore may make them take turns."""
+        """Generates branches that all succeed. A semaphore may make them take turns."""
         bodies = {name: self.caught_block(branch) for name, branch in self.fork(scope).items()}
         lines = []
         if self.chance(0.3):
@@ -354,7 +370,10 @@ class _Writer:
         return [f"started = [{starts}]", *waiting, "seen.append([await branch for branch in started])"]
 
     def failing_fork(self, scope: _Scope) -> Lines:
-        """One branch fails. A ``TaskGroup`` cancels the others' endless waits; ``gather`` leaves them."""
+        """Generates branches of which one fails, while the others may be in endless waits.
+
+        A ``TaskGroup`` cancels those waits, whereas ``gather`` leaves them open.
+        """
         scopes, is_group = self.fork(scope), self.chance(0.6)
         failing = self.random.choice([*scopes])
         events = {name: name.replace("branch", "ready") for name in scopes if name != failing}

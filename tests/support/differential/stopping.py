@@ -1,7 +1,7 @@
-"""Stops the daemon, times attempts out and cancels programs, and checks that no work follows its clean-up.
+"""Stops the daemon, times attempts out and cancels programs, and checks that no work follows a clean-up.
 
-Each program runs within a block whose clean-up after a cancellation is the step ``release``. Its seed decides
-whether it is cancelled at a random moment, in the retry after an `Outage`, or never.
+Each program runs within a block whose clean-up after a cancellation is the step ``release``. The program's
+seed decides whether it is cancelled at a random moment, in the retry after an `Outage`, or never.
 """
 
 from __future__ import annotations
@@ -40,7 +40,11 @@ _HOLDING = """
         raise
 """
 _FAILS_ONCE = re.compile(r"(failures=|act_after, begun, \S+ )1(?!, error=Outage)")
-"""A retry after a timeout may call such a step again. If it succeeded, an endless wait might be left."""
+"""Matches the steps that fail only once, so that they can be made to fail on every call.
+
+A retry after a timeout may call such a step again. If the step then succeeded, the program might reach an
+endless wait.
+"""
 _MAY_FAIL = re.compile(r"failures=|fails=True|raise |act_after")
 
 
@@ -56,7 +60,7 @@ class _Run:
     task: Any
     cancels_in_retry: bool
     cancel_after: int | None
-    """How many effects it has before it is cancelled."""
+    """The number of effects after which the task is cancelled; None if no number of effects cancels it."""
     is_cancelled: bool = False
     was_in_retry: bool = False
     sent: set[str] = field(default_factory=set)
@@ -68,7 +72,10 @@ class _Run:
 
 @dataclass(slots=True)
 class Stops:
-    """Runs programs in the queue ``default``. ``restart`` stops its daemon, and starts it again."""
+    """Runs programs in the queue ``default``, while it cancels them and restarts their daemon.
+
+    ``restart`` must stop the daemon, and start it again.
+    """
 
     client: Client
     inspector: Inspector
@@ -103,7 +110,10 @@ class Stops:
         return _Run(replace(program, source=source), ledger, task, program.seed % 4 < 3, cancel_after)
 
     def _finish(self, waiting: Iterator[_Run]) -> list[_Run]:
-        """Returns the runs that have not ended, once none has for a long time."""
+        """Drives the runs to their ends, and returns those that are stuck.
+
+        The running ones count as stuck once none has ended for `LONG_S`.
+        """
         running, progressed_at = list[_Run](), time.monotonic()
         while running := [*running, *islice(waiting, _AT_ONCE - len(running))]:
             if time.monotonic() - progressed_at > LONG_S:
@@ -114,7 +124,7 @@ class Stops:
         return running
 
     def _advance(self, run: _Run) -> bool:
-        """Returns False once the task has ended."""
+        """Cancels or retries the task if due, and sends its signals. Returns False once it has ended."""
         status = self.client.status(run.task)
         if status.done:
             return False
@@ -144,7 +154,7 @@ def _faults(run: _Run) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class _Block:
-    """A ``try`` statement, by the `call_of` its effects."""
+    """A ``try`` statement of a program, as the `call_of` names in its body and in its clean-up."""
 
     work: set[str]
     clean_up: set[str]
@@ -162,7 +172,10 @@ class _Block:
 
 
 def _blocks(program: Program) -> Iterator[_Block]:
-    """Leaves out those whose body can fail: an error runs the clean-up, also before a retry or a rerun."""
+    """Yields a program's ``try`` statements, except those whose body can fail.
+
+    After an error, work may rightly follow the clean-up, in a retry or a rerun.
+    """
     any_clean_up = clean_up_calls(program)
     for node in ast.walk(ast.parse(program.source)):
         if not isinstance(node, ast.Try):

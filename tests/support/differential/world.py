@@ -1,11 +1,12 @@
-"""What a generated program calls. Each program has a ledger of its own, with these entries:
+"""The functions that a generated program calls. Each program has its own ledger, with these entries::
 
-``effect``    a step's function or a child was called; the note is ``NAME#NUMBER``
-``received``  the handler got that step's result or error, or the value of a signal
-``ended``     the program returned or raised; the note describes the error
+    effect    a step's function or a child was called; the note is NAME#NUMBER
+    received  the handler got that step's result or error, or the value of a signal
+    ended     the program returned or raised; the note describes the error
 
-A step's call number advances only when the handler has received its outcome. A call that is lost in a kill
-therefore does not change what the next call does, whereas a call that replaces a received error succeeds.
+A step's call number advances only when the handler has received the call's outcome. A call that is lost in a
+kill is therefore repeated with the same number and the same outcome. After the handler has received an error,
+the next call has a new number, and may succeed.
 """
 
 from __future__ import annotations
@@ -28,16 +29,16 @@ from tests.support.apps.ledger import Ledger
 _LARGE = 100_000
 
 _semaphores: WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakKeyDictionary()
-"""All programs in an event loop share one, as the tasks of a worker share that of a module."""
+"""The semaphore of each event loop. Programs share it, as a worker's tasks share a module's global."""
 _strangers: set[asyncio.Task[None]] = set()
 
 
 class Outage(Exception):
-    """No program catches it. It fails the attempt, whose retry continues with the step that has raised it."""
+    """An error that no program catches. It fails the attempt, and the retry repeats the failed step."""
 
 
 class Declined(Exception):
-    """Like many errors of libraries, it cannot be rebuilt from its ``args``."""
+    """An error that cannot be rebuilt from its ``args``, like many errors of libraries."""
 
     def __init__(self, call: str, *, code: int = 0) -> None:
         super().__init__(call, "declined")
@@ -61,12 +62,12 @@ def describe(value: Any) -> Any:
 
 
 def answer(signal: str) -> str:
-    """The value of a signal that the step ``SIGNAL?`` has asked for."""
+    """Returns the value that the test sends for a signal, after the step ``SIGNAL?`` has asked for it."""
     return f"{signal}!"
 
 
 def answers(signal: str) -> list[str]:
-    """All values of a signal, in their order. Several are sent with ``append``."""
+    """Returns all values to send for a signal, in order: three if its name has "queued", else one."""
     return [f"{signal} 1", f"{signal} 2"] * ("queued" in signal) + [answer(signal)]
 
 
@@ -79,7 +80,10 @@ class World:
     def run(
         self, source: str, task: Any, child: Callable[..., Any], failure: type[Exception], signal: type
     ) -> Any:
-        """Calls a program with this ``task``, whose waits take ``child(...)`` and ``signal(...)``."""
+        """Executes a program's source with this ``task``, and returns the result of ``program()``.
+
+        The other arguments become the program's globals ``child``, ``TaskFailed`` and ``Signal``.
+        """
         is_async = source.startswith("async")
         names = {
             "task": _WatchedTask(task, self, is_async=is_async),
@@ -141,7 +145,7 @@ class World:
         return [self.act(name), "x" * _LARGE]
 
     async def work(self, name: str, fails: bool) -> str:
-        """What a child does."""
+        """The function of a child task, which raises ValueError in its first call if ``fails`` is set."""
         return await self.act_async(name, int(fails), ValueError)
 
     async def io(self) -> None:
@@ -164,7 +168,7 @@ def _shared_semaphore() -> asyncio.Semaphore:
 
 
 async def _let_stranger_in(hold_s: float) -> None:
-    """Another task of the worker queues for the shared semaphore."""
+    """Starts an unrelated asyncio task that waits for the shared semaphore, and holds it for a while."""
 
     async def hold() -> None:
         async with _shared_semaphore():

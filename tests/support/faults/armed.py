@@ -1,22 +1,24 @@
-"""chronosd whose processes kill themselves at chosen points.
+"""Runs chronosd with hooks that make its processes kill themselves at chosen points::
 
     python -m tests.support.faults.armed run -c FILE
 
-Nothing in chronosd knows of this. Before the daemon starts, this module puts its hooks around the board and
-the runners; every process then picks a few points of which few have been hit so far, and an instant from
-which on the next of them to be reached is its last. The points are
+chronosd itself has no such hooks. This module patches the board and the runners before the daemon starts.
+Each process then picks a few of the least-hit points, and a delay. After the delay, it dies at the first of
+those points that it reaches. The points are:
 
 ``board <store> before|after``
-    every single store with which a worker changes a row of its board;
+    each single store with which a worker changes a row of its board;
 ``worker|supervisor <command> before|half|sent|late|received``
-    every script (or command) on its way: before it is sent, after half of its bytes, after all of them, not
-    before the process has been dead for a while (bytes that were still on the way), and after its reply.
+    a script or command: before it is sent, after half of its bytes, after all of them, with bytes that
+    arrive only a while after the process has died, and after its reply.
 
-A file ``plan`` beside the flag replaces the choice: its words are a delay in seconds for what arrives late,
-and the points, separated by commas.
+$CHRONOSD_TEST_CHAOS names a directory with these files:
 
-What happens is told in the file ``events`` beside the flag ``armed``, without which nobody dies: lines of
-``what pid monotonic_ns words...``, written before the death, so that a test knows who died of what.
+- ``armed``: processes die only while this file exists.
+- ``plan``: if it exists, it replaces the random choice. It has the delay in seconds for ``late`` points, a
+  space, and the points, separated by commas.
+- ``events``: lines of ``what pid monotonic_ns words...``. A death is written before it happens, so that a
+  test knows which process died at which point.
 """
 
 from __future__ import annotations
@@ -95,7 +97,7 @@ _TRANSITIONS = {0: "free", 1: "claim", 2: "start", 3: "succeed", 4: "finish"}
 
 
 class Events:
-    """The file in which processes say what they do, whole lines in order, whoever dies."""
+    """The file ``events``, to which all processes append. Each line is one write, so a kill cuts none."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "events"
@@ -112,12 +114,12 @@ class Events:
 
 
 class Plan:
-    """Where one process is going to die. A forked child that has none of its own is in no danger."""
+    """The points at which one process will die. A forked child does not inherit them."""
 
     def __init__(self, points: Sequence[str], hits: Counter[str], after_s: float) -> None:
         self._pid = os.getpid()
         shuffled = random.sample(points, len(points))
-        # What arrives late has the most ways to go wrong, one for every instant.
+        # `late` points are chosen more often, because each delay can go wrong in a different way.
         targets = sorted(shuffled, key=lambda p: hits[p] / (3 if p.endswith("late") else 1))[:_TARGETS]
         self.late_s = random.choice(_LATE_S)
         if (DIRECTORY / "plan").exists():
@@ -136,7 +138,7 @@ class Plan:
 
 
 class Cells:
-    """A board's cells, watched store by store."""
+    """Wraps a board's cells, and kills the process before or after a store if the plan says so."""
 
     def __init__(self, cells: memoryview, rows_at: int) -> None:
         self._cells = cells
@@ -147,7 +149,7 @@ class Cells:
         return self._cells[index]
 
     def __setitem__(self, index: Any, value: Any) -> None:
-        if isinstance(index, slice) or index < self._task_rows_at:  # header and tally: no task hangs on those
+        if isinstance(index, slice) or index < self._task_rows_at:  # the header and the tally affect no task
             self._cells[index] = value
             return
         store = _store((index - self._task_rows_at) % ROW_CELLS, value)
@@ -164,7 +166,8 @@ def _store(cell: int, value: int) -> str:
         case "sequence":
             return f"claim:sequence-{'odd' if value % 2 else 'even'}"
         case "state":
-            # above the low byte is where its end is counted, and above that whether it is being counted
+            # The low byte is the state. Above it is the index of the outcome's counter, and above that a flag
+            # that is set while the outcome is being counted.
             return "count:state" if value >> 40 else f"{_TRANSITIONS[value & 0xFF]}:state"
         case "started" | "deadline":
             return f"{'start' if value else 'claim'}:{name}"
@@ -179,7 +182,10 @@ def die(point: str) -> NoReturn:
 
 
 def die_sending(point: str, descriptor: int, packed: bytes) -> NoReturn:
-    """Sends as much as the point says, past all buffers, and dies; or has somebody send it later."""
+    """Writes as many bytes as the point's phase says directly to the socket, and kills this process.
+
+    For the phase ``late``, a forked child writes them after a delay.
+    """
     phase = point.rpartition(" ")[2]
     if phase == "late":
         _send_later(descriptor, packed, plan.late_s)
@@ -195,7 +201,7 @@ def _send(descriptor: int, data: bytes) -> None:
 
 
 def _send_later(descriptor: int, data: bytes, delay_s: float) -> None:
-    """What a network does: the sender is dead, and what it has sent arrives."""
+    """Forks a child that sends the data after a delay, as a network may after the sender's death."""
     reading, writing = os.pipe()
     if os.fork():
         os.close(writing)
@@ -203,7 +209,7 @@ def _send_later(descriptor: int, data: bytes, delay_s: float) -> None:
         return
     os.setsid()  # not killed with the rest of the dead worker's session
     for kept, after in pairwise((-1, *sorted((descriptor, events.descriptor)), 1024)):
-        # Above all the lock, which says that the dead one lives; and the pipe, on which it waits.
+        # Above all, close the lock that marks the parent as alive, and the pipe on which the parent waits.
         os.closerange(kept + 1, after)
     try:
         time.sleep(delay_s)
@@ -228,7 +234,7 @@ def _packed(commands: Sequence[Command[Any]]) -> bytes:
 
 
 def arm() -> None:
-    """Puts the hooks in place; processes forked from now on have them."""
+    """Installs the hooks in this process, and so in all processes that it forks afterwards."""
     _watch_board()
     _watch_runners()
     _watch_processes()

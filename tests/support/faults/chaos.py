@@ -1,7 +1,7 @@
-"""Load and disaster for one daemon; ``chaos_account`` draws up the account of it afterwards.
+"""The load and the faults of a chaos test with one daemon; ``chaos_account`` checks the results.
 
-:class:`Load` enqueues and remembers what was accepted; :class:`Disaster` kills, stops and restarts what it
-can reach, beside the deaths that ``tests.support.faults.armed`` plants inside the processes.
+:class:`Load` enqueues tasks, and records which were accepted. :class:`Disaster` kills, stops and restarts
+processes from outside, in addition to the deaths that ``tests.support.faults.armed`` causes inside them.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ KINDS = (
 )
 """Handlers of ``tests.support.faults.chaos_jobs``."""
 PATIENT = {"max_retry": 1000}
-"""Crashes are charged as retries: what must succeed in the end has plenty."""
+"""The options for a task that must succeed in the end. It needs many retries, because crashes use them up."""
 
 _ACTS = {
     "nothing": 20,
@@ -78,13 +78,13 @@ class Given:
     kind: str
     queue: str
     is_accepted: bool
-    """False: whether the server has it is not known."""
+    """Whether the enqueue has succeeded. If not, the server may or may not have the task."""
 
 
 class Load(threading.Thread):
-    """Enqueues up to ``rate`` tasks a second, in batches, and now and then one that crashes.
+    """Enqueues up to ``rate`` tasks a second, in batches, and now and then one that crashes its worker.
 
-    Not more than the workers can do in a few seconds: what is to be seen is how they die, not how they lag.
+    It keeps the backlog to a few seconds of work, because the test is about deaths, and not about lag.
     """
 
     def __init__(self, url: str, namespace: str, rate: float, crash_every_s: float = 0.9) -> None:
@@ -98,7 +98,7 @@ class Load(threading.Thread):
         self._over = threading.Event()
 
     def finish(self) -> None:
-        """Stops, and raises what went wrong, if anything did."""
+        """Stops the thread, and raises its error, if it had one."""
         self._over.set()
         self.join(LONG_S)
         assert not self.is_alive()
@@ -113,7 +113,7 @@ class Load(threading.Thread):
             ):
                 crash_at, batch_s = time.monotonic(), 0.1
                 while not self._over.wait(batch_s * random.uniform(0.2, 1.8)):
-                    # Now more than the workers can do, now so little that they wait for it.
+                    # Alternates between more than the workers can do, and so little that they are idle.
                     rate = self._rate if time.monotonic() % 10 < 5 else self._rate / 20
                     tasks = [self._task() for _ in range(max(1, round(rate * batch_s)))]
                     if self._backlog(redis) > _MAX_WAITING:
@@ -157,14 +157,17 @@ class Load(threading.Thread):
 
 
 class Disaster:
-    """What happens to the daemon and its server from outside. Ends with both of them running."""
+    """Kills, freezes and signals the daemon, its workers and its server at random, from outside.
+
+    `run` ends with the daemon and the server running.
+    """
 
     def __init__(self, daemon: Daemon, server: EmbeddedServer, directory: Path) -> None:
         self.daemon = daemon
         self.server = server
         self.done: Counter[str] = Counter()
         self.killed: dict[int, str] = {}
-        """By process id: how it was killed, for those killed from here."""
+        """How this object has killed each process, keyed by pid."""
         self._flag = directory / "armed"
         self._thaw: list[tuple[float, int]] = []
         self._restart_at = self._server_at = self._began_at = 0.0
@@ -181,14 +184,16 @@ class Disaster:
                 time.sleep(random.uniform(0.03, 0.2))
         finally:
             self._flag.unlink()
-        time.sleep(1.0)  # who has seen the flag, and is about to die of it
+        time.sleep(1.0)  # for a process that has seen the flag, and is about to die
         self._revive(everybody=True)
 
     def _act(self, now: float) -> None:
         workers = self.daemon.worker_pids()
         (act,) = random.choices(list(_ACTS), list(_ACTS.values()))
         if (now - self._began_at) % 100 > 50 and act not in _SMALL:
-            return  # half of a long run without great disasters: some work begins only after a while in peace
+            # Only small faults occur in half of a long run, because some maintenance starts only after a
+            # quiet period.
+            return
         match act:
             case "kill" if workers:
                 self._kill(random.choice(workers), "SIGKILL from outside")
@@ -208,11 +213,11 @@ class Disaster:
                 self.server.start()
             case "freeze server" if self.server.pid is not None:
                 self._freeze(self.server.pid, random.choice((0.05, 0.3, 1.3)), now)
-            case "quiet" if self._is_up:  # has workers hand back what they have not started
+            case "quiet" if self._is_up:  # makes workers hand back their unstarted tasks
                 self._signal(self.daemon.pid, signal.SIGTSTP)
                 time.sleep(random.uniform(0.0, 0.1))
                 self._signal(self.daemon.pid, signal.SIGCONT)
-            case "size" if self._is_up:  # before it catches them, they would stop it
+            case "size" if self._is_up:  # before it has handlers, these signals would stop it
                 self._signal(self.daemon.pid, random.choice((signal.SIGTTIN, signal.SIGTTOU)))
 
     @property
@@ -220,7 +225,7 @@ class Disaster:
         return any("READY=1" in said for said in self.daemon.read_notifications())
 
     def _thaw_server(self) -> None:
-        """A stopped one would not hear that it is to end."""
+        """Resumes a frozen server, which could not otherwise react to the signal to exit."""
         for at, pid in list(self._thaw):
             if pid == self.server.pid:
                 self._thaw.remove((at, pid))

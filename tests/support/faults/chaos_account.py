@@ -1,6 +1,6 @@
-"""The account of a chaos run: what became of every task, what ran again, and why.
+"""Checks the results of a chaos test: what became of each task, which tasks ran again, and why.
 
-It is drawn up from the handlers' ledger, the events of ``armed.py``, and what is left in Redis.
+The sources are the handlers' ledger, the events of ``armed.py``, and what is left in Redis.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _FAILS_FOR_GOOD = ("doomed", "wrong")
 
 @dataclass(slots=True)
 class Run:
-    """One run of a task, as its handler told."""
+    """One run of a task, as its handler has recorded it in the ledger."""
 
     pid: int
     attempt: int
@@ -35,7 +35,7 @@ class Run:
 
 @dataclass
 class Account:
-    """What became of everything. ``faults`` must be empty."""
+    """The statistics of a chaos test, and its ``faults``, which must be empty."""
 
     faults: list[str] = field(default_factory=list)
     accepted: int = 0
@@ -47,7 +47,7 @@ class Account:
     points: Counter[str] = field(default_factory=Counter)
 
     def lines(self) -> Iterator[str]:
-        """For people."""
+        """Yields a summary for the test's output."""
         yield f"tasks: {self.accepted} accepted, {self.doubtful} in doubt, {self.runs} runs"
         yield f"ended: {_told(self.ended)}"
         yield f"deaths: {_told(self.deaths)}"
@@ -73,15 +73,15 @@ class Told:
     """The events of ``armed.py``."""
 
     parents: dict[int, int] = field(default_factory=dict)
-    """Workers and their supervisors."""
+    """The pid of each worker's supervisor, keyed by the worker's pid."""
     points: dict[int, str] = field(default_factory=dict)
-    """By process id: the point at which it killed itself."""
+    """The point at which each process killed itself, keyed by pid."""
     claims: set[tuple[str, str, int]] = field(default_factory=set)
-    """Entry, queue and instant of every claim."""
+    """The entry, queue and time of each claim of a board's row."""
     ids: dict[str, str] = field(default_factory=dict)
-    """Task ids by queue and entry."""
+    """The task ids, keyed by ``"QUEUE ENTRY"``."""
     succeeded: list[tuple[str, int]] = field(default_factory=list)
-    """Task id and instant of every plain success that reached the board."""
+    """The task id and time of each plain success that was written to a board."""
 
     @classmethod
     def read(cls, path: Path) -> Told:
@@ -103,7 +103,7 @@ class Told:
 
 
 def account(load: Load, disaster: Disaster, told: Told, redis: redis_py.Redis) -> Account:
-    """Holds every task to what was promised for it."""
+    """Checks that each task has ended as its kind should, and that a death explains each repeated run."""
     found = Account()
     runs = _runs(disaster.daemon.ledger.entries())
     found.runs = sum(map(len, runs.values()))
@@ -156,7 +156,7 @@ def _dead(disaster: Disaster, told: Told, crashed: set[int]) -> dict[int, str]:
 
 
 def _sort(how: str) -> str:
-    """The sort of a death, of a hook's by what it was at."""
+    """Returns the category of a death. Deaths at hook points are grouped, as in "at board points"."""
     for role in _POINTS:
         if how.startswith(f"{role} ") and len(how.split(" ")) == 3:
             return f"at {role} points"
@@ -164,7 +164,7 @@ def _sort(how: str) -> str:
 
 
 def _stored(redis: redis_py.Redis, namespace: str) -> dict[str, tuple[str, dict[bytes, bytes]]]:
-    """What is left in Redis: by id its state and its hash."""
+    """Returns the state and the hash of each task that is left in Redis, keyed by task id."""
     names = {
         b"3": "completed",
         b"5": "archived",
@@ -193,7 +193,7 @@ def _hold(
     is_poison = state == "archived" and int(fields.get(b"crashes", 0)) >= MAX_CRASHES
     match given.kind:
         case "doomed" | "wrong":
-            # Crashes alone can spend its retries; then nobody has seen it fail.
+            # Crashes alone can use up its retries, so the ledger need not show a failure.
             is_right, how = state == "archived" and not ends, "archived"
         case "discarded":
             is_right, how = state == "gone" and not ends and bool(runs), "discarded"
@@ -211,7 +211,7 @@ def _hold(
 
 
 def _count_repeats(found: Account, task_id: str, runs: list[Run], dead: dict[int, str]) -> None:
-    """Why each run after the first took place. One that nothing explains is a fault."""
+    """Counts the cause of each of a task's repeated runs, and records a fault if no death explains one."""
     for before, after in pairwise(runs):
         if before.end_ns > after.start_ns:
             found.faults.append(f"{task_id}: two runs at the same time, {before} and {after}")

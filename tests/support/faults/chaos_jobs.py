@@ -1,7 +1,7 @@
 """The handlers of the chaos test: every outcome, and every way to die in a handler.
 
-Each run writes ``start`` into the ledger and then, unless it is cut short, ``end`` or ``fail``; ``crash``
-where it is about to take its worker down.
+Each run writes ``start`` to the ledger and then, unless it is cut short, ``end`` or ``fail``. It writes
+``crash`` just before it crashes its worker.
 """
 
 from __future__ import annotations
@@ -100,7 +100,11 @@ def steps_thread(task: Task[Args]) -> None:
 
 
 def _draw(task: Task[Args], name: str) -> int:
-    """The function of a step. After its handler had the value, a call is a fault: the task is archived."""
+    """A step's function that returns a random number.
+
+    If it is called again after the handler has received its value, it archives the task, which fails the
+    test.
+    """
     if _given(task, name).exists():
         raise SkipRetry(f"step {name} is called again")
     return random.getrandbits(40)
@@ -114,7 +118,7 @@ def _got(task: Task[Args], name: str, value: int) -> None:
 
 
 def _given(task: Task[Args], name: str) -> Path:
-    """The file with the value that the handler has been given."""
+    """Returns the path of the file that records the value which the handler has received from a step."""
     return ledger.path.with_name(f"{task.id}-{name}")
 
 

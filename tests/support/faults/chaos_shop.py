@@ -1,6 +1,7 @@
 """Handlers of a shop that uses steps, sleeps, groups and the outbox together.
 
-Each effect returns a new receipt and is written to the ledger, as is each receipt that a handler gets.
+Each effect returns a *receipt*, which here is a unique id. The ledger records each effect, and each receipt
+that a handler gets from a step.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ PARCELS = 3
 SLEEP_S = 0.2
 PATIENT = {"max_retry": 1000}
 HOLD = "hold"
-"""While a host's directory has this file, its effects do not return."""
+"""The name of a file that blocks all effects while it exists in the daemon's directory."""
 
 
 def connect():

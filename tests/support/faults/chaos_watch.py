@@ -1,4 +1,4 @@
-"""Looking on while everything dies: what must hold at every instant, and not only in the end."""
+"""Checks invariants during a chaos test, which must hold at every instant and not only at the end."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Often(threading.Thread):
             self._error = error
 
     def finish(self) -> None:
-        """Stops, and raises what went wrong, if anything did."""
+        """Stops the thread, and raises its error, if it had one."""
         self._over.set()
         self.join(LONG_S)
         assert not self.is_alive()
@@ -44,11 +44,11 @@ class Often(threading.Thread):
 
 
 class Boards:
-    """Reads the boards of living workers, slowly, and keeps what it has read."""
+    """Reads the boards of running workers slowly, to provoke torn reads, and keeps the rows."""
 
     def __init__(self, runtime: Path) -> None:
         self.seen: set[tuple[str, str, int]] = set()
-        """Entry, queue and instant of claim of every row."""
+        """The entry, queue and claim time of each row that was read."""
         self.reads = 0
         self._runtime = runtime
 
@@ -72,7 +72,10 @@ class Boards:
 
 
 class _Slow:
-    """Cells read so slowly, between the two halves of an entry, that a row is often used again meanwhile."""
+    """Wraps a board's cells, and often pauses between the two halves of a row's entry id.
+
+    The worker then has time to reuse the row in the middle of the read.
+    """
 
     def __init__(self, cells: memoryview, rows_at: int) -> None:
         self._cells = cells
@@ -96,7 +99,10 @@ return twice
 
 
 def named_twice(redis: redis_py.Redis, namespace: str) -> list[str]:
-    """Ids that two entries name at this instant; there must never be any. Empty while there is no server."""
+    """Describes each task that has two stream entries, which must never happen.
+
+    The result is empty while the server is down.
+    """
     twice: list[str] = []
     try:
         for name in QUEUES:

@@ -1,4 +1,4 @@
-"""Hosts whose clocks are wrong."""
+"""Simulates hosts whose clocks are wrong."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Clock:
         path.write_bytes(struct.pack("d", ahead_s))
 
     def step(self, ahead_s: float) -> None:
-        """From now on it is that far ahead of the real one."""
+        """Sets the clock ``ahead_s`` seconds ahead of the real time."""
         with self._path.open("r+b") as file:
             file.write(struct.pack("d", ahead_s))
 

@@ -1,4 +1,8 @@
-"""Faults of a part of a real cluster. Each makes the queue ``away`` unavailable, and spares ``healthy``."""
+"""Faults in one part of a real cluster.
+
+Each fault makes the queue ``away`` unavailable between ``begin`` and ``end``, while the queue ``healthy``
+keeps working.
+"""
 
 import os
 import signal
@@ -38,13 +42,13 @@ class NodeDown:
         return self.cluster.primary_of(key) == self.node
 
     def celery_id(self, prefix, *, is_affected):
-        """An id whose revocation cannot be read during the fault, or one whose revocation can."""
+        """Returns a Celery id whose revocation key is, or is not, unavailable during the fault."""
         ids = (f"{prefix}-{number}" for number in count())
         return next(id_ for id_ in ids if self.affects(f"{self.namespace}:revoked:{id_}") is is_affected)
 
 
 class SharedKeysDown(NodeDown):
-    """That node also has the keys that all queues share."""
+    """`NodeDown` for a node that also has the keys that all queues share."""
 
     shared_keys = len(SHARED)
 

@@ -9,11 +9,11 @@ from chronosd.ipc.board import Board
 
 
 class DeadError(Exception):
-    """The worker is no more."""
+    """Raised in place of a worker's death."""
 
 
 class DyingCells:
-    """A board's cells, which take so many stores; the next one is the end of whoever makes it."""
+    """Wraps a board's cells. It allows ``stores`` stores, and calls ``die`` before each further one."""
 
     def __init__(self, cells: memoryview[int], stores: int, die: Callable[[], object]) -> None:
         self._cells = cells
@@ -31,9 +31,10 @@ class DyingCells:
 
 
 def dies_in(board: Board, stores: int, do: Callable[[], object]) -> bool:
-    """Does something that writes to a board, in this process, and ends it before one store more than so many.
+    """Calls ``do``, which writes to the board, and aborts it after ``stores`` stores.
 
-    False if it had no more to do. What a `Tally` writes is not counted: it has the cells themselves.
+    Returns whether it was aborted; False if it needed no further store. The writes of a `Tally` are not
+    counted, because it has its own reference to the cells.
     """
 
     def die() -> None:

@@ -1,4 +1,4 @@
-"""A handler with branches, whose worker dies as soon as Redis has confirmed a chosen one of its writes.
+"""A handler with branches, whose worker dies as soon as Redis has confirmed the task's n-th write.
 
 Importing this module changes how all steps of the process are stored, so only a daemon may import it.
 """

@@ -1,4 +1,4 @@
-"""Messages that no client writes: nested too deep, or sound ones that were changed at random."""
+"""Malformed task messages: nested too deeply, or valid messages with random changes."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from chronosd.broker.keys import Field, QueueKeys
 
 
 def nested_groups(depth: int) -> bytes:
-    """A message whose chain holds a group, whose member holds a group, and so on, this deep."""
+    """Returns a message whose chain holds groups that are nested ``depth`` levels deep."""
     link = b'{"kind":"probe","payload":"e30=","queue":"default","max_retry":1,"group":['
     chain = link * depth + b"{}" + b"]}" * depth
     return (
@@ -23,7 +23,7 @@ def nested_groups(depth: int) -> bytes:
 
 
 KINDS = ("echo", "earlier", "typed", "fails", "unheard:of")
-"""What sound messages name; a test has handlers for all but the last."""
+"""The kinds in the generated messages. A test has handlers for all but the last."""
 
 ODD: tuple[Any, ...] = (
     *(None, True, False, 0, -1, 1, 7, 2**31, 2**53 + 1, 2**63 - 1, 2**63, -(2**63), 2**64, 0.5, 1e300),
@@ -34,14 +34,14 @@ _FIELDS = [name for key, name in vars(Field).items() if key.isupper() and name !
 
 
 class Garbage:
-    """Tasks of one queue, each sound at first and then changed; the same seed gives the same ones."""
+    """Generates malformed tasks for one queue by mutating valid ones. A seed always gives the same tasks."""
 
     def __init__(self, queue: QueueKeys, seed: int) -> None:
         self._queue = queue
         self._random = random.Random(seed)
         self._before = b"{}"
         self.unnamed = 0
-        """Tasks that their entries do not name: nothing runs them."""
+        """The number of tasks whose generated entry does not name them, so that they never run."""
 
     def message(self, task_id: str) -> bytes:
         """A message with one to four changes, to its values or its bytes."""
@@ -59,7 +59,7 @@ class Garbage:
         return raw
 
     def fields(self, task_id: str) -> dict[str, Any]:
-        """What stands beside the message in the task's hash: mostly a state, sometimes anything."""
+        """Returns the hash fields to store beside a message: the state, and sometimes random values."""
         chance = self._random
         found: dict[str, Any] = {Field.STATE: "1"}
         if chance.random() < 0.3:
@@ -69,7 +69,7 @@ class Garbage:
         return found
 
     def entry(self, task_id: str) -> list[Any]:
-        """The fields of the task's stream entry, flat; now and then it names another task, or none."""
+        """Returns the names and values for a task's stream entry, which sometimes has a wrong id or none."""
         chance = self._random
         if chance.random() < 0.9:
             return ["task_id", task_id]
@@ -139,7 +139,7 @@ class Garbage:
     # -- how it is changed --------------------------------------------------------------------------
 
     def _change_value(self, fields: dict[str, Any]) -> None:
-        """Goes down to some value and replaces, removes or renames it."""
+        """Picks a random nested value, and replaces, removes, renames or duplicates it."""
         chance = self._random
         at: Any = fields
         while True:
@@ -152,7 +152,7 @@ class Garbage:
                 continue
             break
         how = chance.random()
-        if how < 0.75:  # by one of its type: that is read, and does its harm later
+        if how < 0.75:  # a value of the same type is decoded, and does its harm later
             at[key] = deepcopy(chance.choice([odd for odd in ODD if type(odd) is type(at[key])] or ODD))
         elif how < 0.85:
             at[key] = deepcopy(chance.choice(ODD))

@@ -1,4 +1,4 @@
-"""A server behind one address, and its faults. Each fault is a context manager, and lasts for its block."""
+"""A Redis server behind a fixed address, with faults. Each is a context manager that lasts for its block."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class FaultyServer:
         self.password_file.write_text("first")
         (self._port,) = free_ports(1)
         self.primary = self._start("primary", server_options(self._port))
-        """Its own URL needs no password, and bypasses the address."""
+        """The current primary. Its own URL needs no password, and bypasses the proxy at ``url``."""
         self._address = self._resources.enter_context(Proxy(self.primary.url))
         self.url = f"redis://{_USER}@127.0.0.1:{self._address.port}"
 
@@ -62,8 +62,11 @@ class FaultyServer:
 
     @contextmanager
     def demotion(self) -> Iterator[None]:
-        """A planned failover. It ends when the address leads to the new primary, but only for new
-        connections: the old primary keeps those that it has."""
+        """Fails over to a replica, while ``url`` still leads to the old primary.
+
+        After the block, new connections reach the new primary, but existing connections stay with the old
+        one.
+        """
         replica = self._start("replica", server_options(free_ports(1)[0], self._port))
         wait_for_replica(self.primary.url)
         self._command("FAILOVER")
@@ -81,7 +84,10 @@ class FaultyServer:
 
     @contextmanager
     def changed_password(self) -> Iterator[None]:
-        """Connections that have logged in remain. It ends when the file has the new password."""
+        """Changes the server's password, and updates the password file only after the block.
+
+        Connections that have already logged in keep working.
+        """
         self._command("ACL SETUSER", _USER, "resetpass", ">second")
         yield
         self.password_file.write_text("second")

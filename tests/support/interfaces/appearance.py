@@ -33,7 +33,7 @@ CONTRAST = """() => {
   }
   return found;
 }"""
-"""Texts whose contrast to their background is lower than WCAG asks for (AA). Far cheaper than axe-core."""
+"""JavaScript that lists the texts whose contrast is below WCAG's level AA. Far cheaper than axe-core."""
 
 VIOLATIONS = """async () => {
   const { violations, incomplete } = await axe.run({ resultTypes: ["violations", "incomplete"] });
@@ -44,7 +44,7 @@ VIOLATIONS = """async () => {
 
 
 def _on_each_screen(page: Page) -> Iterator[tuple[int, str]]:
-    """Shows the page at a desk's and a phone's width, in both colour schemes."""
+    """Shows the page at a desktop's and a phone's width, in both colour schemes, and yields each pair."""
     for width in (1280, 390):
         page.set_viewport_size({"width": width, "height": 800})
         for scheme in ("light", "dark"):
@@ -53,7 +53,7 @@ def _on_each_screen(page: Page) -> Iterator[tuple[int, str]]:
 
 
 def looks_right(page: Page) -> None:
-    """At both widths and in both colour schemes."""
+    """Asserts a page's basic structure, and that it fits and has enough contrast on each screen."""
     assert page.title().endswith(" · chronosd")
     assert page.locator("h1").count() == 1
     assert page.locator("main img, main script").count() == 0
@@ -63,7 +63,10 @@ def looks_right(page: Page) -> None:
 
 
 def axe_violations(page: Page) -> list[str]:
-    """What axe-core's default rules find, on each screen. The test needs the marker ``axe``."""
+    """Returns what axe-core's default rules find at each width and colour scheme.
+
+    The test needs the marker ``axe``.
+    """
     # not as a script element, which the console's content security policy would block
     page.evaluate(Path(os.environ["AXE_CORE"], "axe.min.js").read_text(encoding="utf-8"))
     return [

@@ -53,16 +53,16 @@ def chromium() -> Iterator[Browser]:
 
 
 def _descendants() -> set[int]:
-    """Chromium's helpers may become children of this process."""
+    """Returns the pids of this process's descendants. Chromium's helpers may become direct children."""
     return {child.pid for child in psutil.Process().children(recursive=True)}
 
 
 @pytest.fixture
 def tab(chromium: Browser) -> Iterator[Tab]:
-    """Opens tabs: ``tab(width=390, dark=True, script=False)``, each with cookies of its own.
+    """Yields a function that opens a tab with its own cookies: ``tab(width=390, dark=True, script=False)``.
 
-    The test fails if a page writes anything on the browser's console, throws, or opens a dialog. Chromium
-    reports each error status there; ``status=404`` allows that one.
+    The test fails if a page writes to the browser's console, throws, or opens a dialog. Chromium logs each
+    HTTP error status to its console; ``status=404`` allows that status.
     """
     said: list[str] = []
     with contextlib.ExitStack() as stack:
@@ -100,15 +100,17 @@ def tab(chromium: Browser) -> Iterator[Tab]:
 
 
 def expect(what: Any) -> Any:
-    """playwright's ``expect``, which waits. Tests are collected also where playwright is missing."""
+    """Calls playwright's ``expect``.
+
+    The import is late, so that tests can be collected without playwright.
+    """
     from playwright.sync_api import expect as waiting
 
     return waiting(what)
 
 
 def log_in(page: Page, daemon: Daemon, path: str = "") -> str:
-    """Logs in with a link of ``chronosd console``, opens a page of the console, and returns the console's
-    URL."""
+    """Logs in with a link from ``chronosd console``, opens ``path``, and returns the console's URL."""
     link = daemon.ask("console", user="anna")["link"]
     assert page.request.get(link, max_redirects=0).status == 303
     base = str(link.partition("login?")[0])

@@ -1,4 +1,4 @@
-"""What a daemon's web process serves, read as Prometheus reads it; counters are watched for going down."""
+"""Fetches a daemon's HTTP endpoints, parses its metrics as Prometheus does, and watches its counters."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ def address(daemon: Daemon) -> str:
 
 
 def get(where: str, path: str, timeout_s: float = LONG_S) -> tuple[int, str]:
-    """Status and body; a connection that ends early (its web process was killed) is made again."""
+    """Returns the status and body of a GET request to the address ``where``.
+
+    It retries after a connection error, which occurs if the web process was killed.
+    """
     until = time.monotonic() + timeout_s
     while True:
         try:
@@ -41,7 +44,7 @@ def get(where: str, path: str, timeout_s: float = LONG_S) -> tuple[int, str]:
 
 
 def scrape(where: str) -> dict[Series, float]:
-    """Every series of ``/metrics``."""
+    """Returns the values in ``/metrics``, keyed by the name and labels of their series."""
     status, text = get(where, "/metrics")
     assert status == 200, text
     return {
@@ -58,7 +61,7 @@ def total(series: Mapping[Series, float], name: str, **labels: str) -> int:
 
 
 class Scraper:
-    """Scrapes in a thread, again and again; ``fallen`` says which counters ever went down, or vanished."""
+    """Scrapes the metrics repeatedly in a thread. ``fallen`` lists the counters that fell or vanished."""
 
     def __init__(self, where: str, every_s: float = 0.1) -> None:
         self.fallen: list[str] = []
@@ -84,7 +87,7 @@ class Scraper:
             self.error = error
 
     def stop(self) -> None:
-        """Ends it; raises what it met."""
+        """Stops the thread, and raises its error, if it had one."""
         self._over.set()
         self._thread.join(LONG_S)
         if self.error is not None:

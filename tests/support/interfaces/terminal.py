@@ -1,4 +1,4 @@
-"""Commands on a terminal: a pty of a given size, keys to type, and what the screen shows in the end."""
+"""Runs commands on a pty of a given size, types keys, and reads what the commands print."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Terminal:
         self.raw = ""
         """Everything that was printed, escape sequences included."""
         self._fd, theirs = pty.openpty()
-        # the size has to be there before the command looks
+        # the size must be set before the command reads it
         fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", lines, columns, 0, 0))
         self._process = subprocess.Popen(
             [sys.executable, "-m", "chronosd", *words],
@@ -49,12 +49,12 @@ class Terminal:
         os.close(theirs)
 
     def read(self, seconds: float = 0.1) -> bool:
-        """Takes in what comes within that time; False once the command has ended."""
+        """Reads the next output, waiting up to ``seconds``. Returns False once the command has ended."""
         if not select.select([self._fd], [], [], seconds)[0]:
             return True
         try:
             data = os.read(self._fd, 65_536)
-        except OSError:  # how Linux tells of the other end's close
+        except OSError:  # how Linux reports that the other end is closed
             return False
         self.raw += data.decode(errors="replace")
         return bool(data)
@@ -71,7 +71,7 @@ class Terminal:
         return [_ESCAPES.sub("", part).replace("\r", "") for part in parts if part.strip()]
 
     def wait_for(self, is_there: Callable[[Terminal], bool], timeout_s: float = LONG_S) -> None:
-        """Reads until it is there. Fails in time with what was printed."""
+        """Reads until ``is_there(self)`` is true. Fails if the command ends first, or at the timeout."""
         deadline = time.monotonic() + timeout_s
         while not is_there(self):
             assert self.read(), f"it ended: {self.text[-2000:]}"
@@ -82,7 +82,7 @@ class Terminal:
         os.write(self._fd, keys.encode())
 
     def send_signal(self, signum: int) -> None:
-        """The pty is not the command's controlling terminal, so typing Ctrl-C sends no signal."""
+        """Sends the command a signal. Typing Ctrl-C sends none: the pty is not its controlling terminal."""
         self._process.send_signal(signum)
 
     def hang_up(self) -> int:
@@ -105,7 +105,7 @@ class Terminal:
         return self._process.wait(timeout_s)
 
     def close(self) -> None:
-        """Ends it if it still runs."""
+        """Kills the command if it still runs, and closes the pty."""
         self._process.kill()
         self._process.wait()
         os.close(self._fd)

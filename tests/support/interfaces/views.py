@@ -42,7 +42,7 @@ def shown(url: str, namespace: str, *words: str) -> str:
 
 
 async def get_complete(browser: Visitor, path: str) -> Answer:
-    """A page with all its values: a first visit omits those that are slow to read."""
+    """Gets a console page twice, because the first response omits the values that are slow to read."""
     earlier = asyncio.all_tasks()
     await get(browser, path)
     while readings := asyncio.all_tasks() - earlier:

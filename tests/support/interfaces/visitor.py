@@ -21,7 +21,7 @@ class Answer:
     cookies: Mapping[str, str]
     """The ``Set-Cookie`` headers by name."""
     url: str
-    """What was asked for."""
+    """The URL of the request."""
 
     @property
     def text(self) -> str:
@@ -29,12 +29,12 @@ class Answer:
 
     @property
     def leads_to(self) -> str:
-        """The whole URL of a redirect, as a browser would make it."""
+        """The absolute URL to which this response redirects."""
         return urljoin(self.url, self.headers["location"])
 
     @property
     def token(self) -> str:
-        """That of the page's forms."""
+        """The CSRF token in the page's forms."""
         found = re.search(r'name="token" value="([^"]+)"', self.text)
         assert found, self.text
         return found[1]
@@ -42,7 +42,10 @@ class Answer:
 
 @dataclass
 class Visitor:
-    """Sends the headers that a browser sends, from a page of the console unless ``site`` says otherwise."""
+    """A simulated browser for an ASGI application, with its own cookies.
+
+    A POST appears to come from a page of the console, unless ``site`` gives another ``Sec-Fetch-Site``.
+    """
 
     application: Application
     host: str = "127.0.0.1:9980"

@@ -1,4 +1,7 @@
-"""Reduces a journal to cells, and compares the cells of two runs."""
+"""Reduces a journal to cells, and compares the cells of two runs.
+
+A *cell* is one fact that does not depend on timing, such as how often a signal was sent during an event.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from tests.support.lifecycle.journal import Line, part_of
 class Cell(NamedTuple):
     event: str
     who: str
-    """A task's part, or for a worker's hook its process: see `_process_roles`."""
+    """A task's part in the event, such as ``victim``, or the role of a hook's process, such as ``child``."""
     what: str
     """The signal or method, or a task's ``run``, ``end``, ``rerun`` or ``outcome``."""
     fact: str
@@ -22,7 +25,10 @@ Cells = dict[Cell, Any]
 
 
 _RACES = {("hard_limit", "victim", "task_postrun"), ("hard_limit", "child", "worker_process_shutdown")}
-"""Celery does not agree with itself here: it sends SIGKILL 0.1 s after the clean-up has begun."""
+"""The event, ``who`` and ``what`` of the lines that are ignored, because they vary between Celery's runs.
+
+Celery sends SIGKILL 0.1 s after the clean-up has begun, so these hooks run only sometimes.
+"""
 
 
 class Difference(NamedTuple):
@@ -47,7 +53,7 @@ def cells_of(lines: Sequence[Line]) -> Cells:
             continue
         if task and line["what"] != "outcome":
             facts["process"] = ["own" if (task, pid) in runs else roles[pid]]
-        if "at_once" in facts:  # it is chance which of them comes last
+        if "at_once" in facts:  # which hook or task starts last is chance
             found[Cell(event, "all", line["what"], "at_once")].append(facts.pop("at_once"))
         for fact, value in facts.items():
             found[Cell(event, who, line["what"], fact)].append(value)
@@ -55,7 +61,10 @@ def cells_of(lines: Sequence[Line]) -> Cells:
 
 
 def _with_events(lines: Sequence[Line]) -> Iterator[tuple[str, Line]]:
-    """A line about a task belongs to that task's event, however late it comes."""
+    """Yields each journal line with its event's name.
+
+    A line about a task belongs to that task's event, even if it was written during a later event.
+    """
     current = ""
     for line in lines:
         if line["what"] == "event":
@@ -65,7 +74,11 @@ def _with_events(lines: Sequence[Line]) -> Iterator[tuple[str, Line]]:
 
 
 def _process_roles(lines: Sequence[Line]) -> dict[int, str]:
-    """Names each process by what it has done. A daemon's template and main process are both ``parent``."""
+    """Returns the role of each process, such as ``child`` or ``beat``, keyed by pid.
+
+    The role follows from the hooks that the process has run. A daemon's template and main process are both
+    ``parent``.
+    """
     done = defaultdict(set)
     for line in lines:
         done[line["pid"]].add(line["what"])
@@ -81,7 +94,10 @@ def _role(hooks: set[str]) -> str:
 
 
 def _summarize(fact: str, values: list[Any]) -> Any:
-    """Lists of names become each name's frequency. Other values become a list only if they disagree."""
+    """Reduces the values that several journal lines have for one fact to the cell's value.
+
+    Lists of names become each name's frequency. Other values become a list only if they disagree.
+    """
     if fact == "count":
         return len(values)
     if fact == "at_once":
@@ -94,7 +110,10 @@ def _summarize(fact: str, values: list[Any]) -> Any:
 
 
 def compare(expected: Cells, found: Cells) -> Iterator[Difference]:
-    """If something has happened on one side only, its count differs, and its other facts are left out."""
+    """Yields the differences between the cells of two runs.
+
+    If something has happened in only one run, only its count is reported, and not its other facts.
+    """
     for cell in expected | found:
         if cell.fact != "count" and not (cell in expected and cell in found):
             continue

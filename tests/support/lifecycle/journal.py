@@ -16,20 +16,23 @@ Line = dict[str, Any]
 
 
 class Locks:
-    """Named locks that, like listening sockets, are inherited at a fork and end with their last process."""
+    """Named file locks.
+
+    Like listening sockets, they are inherited by forks, and end with their last holder.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         folder.mkdir(exist_ok=True)
 
     def take(self, name: str) -> int:
-        """Returns the descriptor that holds the lock. A name can have several holders."""
+        """Takes a lock, and returns its file descriptor. Several holders can take the same name."""
         descriptor = os.open(self._folder / f"{name}@{uuid.uuid4().hex}", os.O_CREAT | os.O_WRONLY)
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         return descriptor
 
     def held(self) -> list[str]:
-        """The names, once for each holder."""
+        """Returns the names of the locks that are held, once for each holder."""
         return sorted(path.name.partition("@")[0] for path in self._folder.iterdir() if _is_locked(path))
 
 
@@ -43,7 +46,10 @@ def _is_locked(path: Path) -> bool:
 
 
 class Journal:
-    """Lines that any process can append. A task's id has the form ``EVENT:PART:NUMBER``."""
+    """A log to which any process can append, and the files that track and release the probe's tasks.
+
+    A task's id has the form ``EVENT:PART:NUMBER``.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.tasks = Locks(directory / "tasks")

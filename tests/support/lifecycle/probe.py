@@ -1,7 +1,8 @@
-"""The application. It is copied to ``shop.py``, and does not know which system runs it.
+"""The Celery application of the lifecycle tests. It is copied to ``shop.py``, and runs on both systems.
 
-Each start-up hook leaves what real hooks leave: a value in memory, a thread-local, a context variable, a
-thread, and a lock that stands for a port. Later hooks and tasks record which of these they find.
+Each start-up hook creates the kinds of state that real hooks create: a value in memory, a thread-local, a
+context variable, a thread, and a lock that simulates a listening port. Later hooks and tasks record which of
+these they find.
 """
 
 import asyncio
@@ -216,7 +217,7 @@ def hold(self, action=None):
 
 @app.task
 def fill():
-    """Only counts towards ``--max-tasks-per-child``."""
+    """Does nothing, but counts towards ``--max-tasks-per-child``."""
 
 
 for name, value in vars(signals).items():

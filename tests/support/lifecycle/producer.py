@@ -1,4 +1,8 @@
-"""Answers each line of JSON, which names a function and its arguments. It does not import the probe."""
+"""A process that sends and inspects the probe's tasks, without importing the probe.
+
+Each line of its input is JSON with the name of a function and its arguments. It prints the function's result
+as JSON.
+"""
 
 import json
 import sys

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 MAX_TASKS = 40
-"""More than any process runs, unless an event fills it up."""
+"""The ``--max-tasks-per-child``. Only the event ``max_tasks`` makes a process reach it."""
 MAX_MEMORY_KIB = 200 * 1024
 
 
@@ -33,18 +33,18 @@ class Setup:
     nodes: tuple[Node, ...]
     acks_late: bool = False
     sets_up_logging: bool = False
-    """A receiver of ``setup_logging`` suppresses two other signals, so only one setup has it."""
+    """Whether the probe receives ``setup_logging``. Only one setup does, as that suppresses two signals."""
     has_greenlets: bool = True
-    """False removes the key that ``init`` writes for gevent, so that the daemon runs threads."""
+    """Whether to keep the key ``greenlets`` that ``init`` writes. Without it, the daemon runs threads."""
 
     @property
     def pool(self) -> str:
-        """The pool of the task to which the events happen."""
+        """The Celery pool, and so the queue, of the events' victim task."""
         return self.nodes[0].pool
 
     @property
     def slots(self) -> list[str]:
-        """The queue of each task that can run at once."""
+        """The queue of each slot, with one item for each task that can run at the same time."""
         return [node.pool for node in self.nodes for _ in range(node.size)]
 
 

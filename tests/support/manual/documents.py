@@ -1,4 +1,4 @@
-"""README and the pages of the manual, and the code that they tell people to write, to be run."""
+"""Reads the README and the pages of the manual, and runs their code examples."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SERVER = '"redis://localhost:6379/0"'
 
 _FILES = [ROOT / "README.md", *sorted((ROOT / "chronosd" / "docs").glob("*.md"))]
 DOCUMENTS = {file.stem: file.read_text() for file in _FILES}
-"""Their text, by the name that `chronosd help` takes; and README's."""
+"""The text of each page, keyed by the name that `chronosd help` takes, or by "README"."""
 
 
 def blocks(name: str, language: str, section: str | None = None) -> list[str]:
@@ -47,13 +47,13 @@ def command_in(line: str) -> tuple[click.Command, list[str]]:
 
 
 def execute(source: str, names: dict[str, Any]) -> None:
-    """Runs an example, which may await. It finds in ``names`` what it needs, and adds what it defines."""
+    """Runs an example, which may use ``await`` at its top level, with ``names`` as its globals."""
     coroutine = eval(compile(source, "<example>", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
     if coroutine is not None:
         asyncio.run(coroutine)
 
 
 def acl_rules() -> list[str]:
-    """What the manual grants chronosd's user in Redis, with the password PASSWORD."""
+    """Returns the ACL rules that the manual gives chronosd's Redis user, whose password is PASSWORD."""
     words = shlex.split(recipe("redis", "sh", "ACL SETUSER").replace("\\\n", ""))
     return words[words.index("chronosd") + 1 :]

@@ -25,7 +25,7 @@ client = Client()
 
 def __getattr__(name: str) -> Any: ...
 """
-"""What the pages leave to the reader's application."""
+"""The source of the module ``given``, which supplies the names that the examples use but never define."""
 PYRIGHT = "# pyright: standard, reportMissingImports=false, reportMissingModuleSource=false\n"
 PYRIGHT_SESSION = "# pyright: reportUnusedExpression=false\n"
 
@@ -67,7 +67,7 @@ def _awaits(source: str) -> bool:
 
 
 def _imports(source: str) -> dict[str, str]:
-    """The statement that imports each name."""
+    """Returns an example's top-level import statements, keyed by each name that they import."""
     statements = [node for node in ast.parse(source).body if isinstance(node, ast.Import | ast.ImportFrom)]
     return {alias.asname or alias.name: ast.unparse(node) for node in statements for alias in node.names}
 

@@ -30,7 +30,7 @@ INTERNAL_MEMBERS = {
     "Task": {"earlier", "stored"},
 }
 DESCRIBED_ELSEWHERE = {"Enqueued": {"id", "kind", "max_retry", "queue", "retention", "state"}}
-"""Fields that the row of their class lists."""
+"""The fields that have no row of their own, because their class's row lists them; keyed by class."""
 COMMON_OPTIONS = {"--config", "--json", "--namespace", "--redis"}
 ORDERED_BY_CODE = {"Commands"}
 """Tables whose rows have the code's order. The others keep the page's order, and get new rows at the end."""
@@ -41,7 +41,10 @@ DJANGO_SETTINGS = {"CHRONOSD_IGNORE_MODULES", "CHRONOSD_IMPORT_URLCONF"}
 
 
 def tables():
-    """By page and heading, the rows that the code requires: their leading cells, and a first description."""
+    """Returns the rows that the reference tables must have, keyed by page and then by heading.
+
+    Each table maps a row's leading cells to a default for its description.
+    """
     sources = [path.read_text() for path in sorted((ROOT / "chronosd").rglob("*.py"))]
     return {
         "api": {
@@ -97,7 +100,7 @@ def updated(page, sections):
 
 
 def _name(cells):
-    """What identifies a row: the name without parameters, arguments or options."""
+    """Returns the name that identifies a row, without parameters, arguments or options."""
     return re.match(r"`[^ (`]+( [a-z][\w-]*)*", cells)[0]
 
 
@@ -130,7 +133,7 @@ def _entry(name, value):
 
 
 def _parameters(function):
-    """Their names. A name with ``=`` has a default."""
+    """Returns a function's parameter names, joined by commas. A name ends in ``=`` if it has a default."""
     stars = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
     return ", ".join(
         stars.get(parameter.kind, "") + name + ("" if parameter.default is parameter.empty else "=")
@@ -154,19 +157,22 @@ def _commands(command, path):
 
 
 def _long_name(option):
-    """The first; any other is a former name."""
+    """Returns an option's first long name. Its other long names are former names."""
     return next(name for name in option.opts if name.startswith("--"))
 
 
 def _variables(sources):
-    """Those that the code reads or sets by a literal name, and all that begin with CHRONOSD_."""
+    """Returns the environment variables that the manual must list.
+
+    These are the ones that the code reads or sets by a literal name, and all names that begin with CHRONOSD_.
+    """
     pattern = r'(?:environ(?:\.\w+\(|\[)"|"(?=CHRONOSD_\w))([A-Z_]+)"'
     names = {name for source in sources for name in re.findall(pattern, source)}
     return sorted(names - INTERNAL_VARIABLES - DJANGO_SETTINGS)
 
 
 def _condition(row):
-    """Why alerts never report a code, or which of its findings they report."""
+    """Returns a suffix for a doctor code's row: why alerts never report it, or under which condition."""
     if row.reason:
         return f": {row.reason}"
     if row.min_count == ONLY_ERRORS:

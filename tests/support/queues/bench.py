@@ -1,4 +1,4 @@
-"""One queue on a real server, driven by the broker's own commands and looked at from outside."""
+"""One queue on a real server, which tests drive with the broker's commands and read with a plain client."""
 
 from __future__ import annotations
 
@@ -24,12 +24,15 @@ T = TypeVar("T")
 
 @dataclass
 class Snapshot:
-    """Where every id of a queue is, and what is stored of it."""
+    """The contents of a queue in Redis: the location and the hash of each task."""
 
     waiting: list[str] = field(default_factory=list)
-    """Ids of undelivered entries, oldest first."""
+    """The task ids of the undelivered entries, oldest first."""
     owned: dict[str, tuple[str, str]] = field(default_factory=dict)
-    """Pending entries: entry -> (id, consumer); id "" for a deleted entry or one that names no task."""
+    """The task id and consumer of each delivered entry, keyed by the entry's id.
+
+    The task id is empty if the entry was deleted or names no task.
+    """
     settled: list[str] = field(default_factory=list)
     """Entries that were acknowledged and left in the stream: there should be none."""
     sets: dict[State, dict[str, float]] = field(default_factory=dict)
@@ -37,17 +40,17 @@ class Snapshot:
 
     @property
     def active(self) -> dict[str, str]:
-        """Ids of pending entries and their consumers."""
+        """The consumer of each delivered task, keyed by task id."""
         return dict(self.owned.values())
 
     def places(self, task_id: str) -> list[State]:
-        """Every place in which an id is found."""
+        """Returns the state that corresponds to each location in which the task is listed."""
         found = [State.PENDING] * self.waiting.count(task_id)
         found += [State.ACTIVE for owned_id, _ in self.owned.values() if owned_id == task_id]
         return found + [state for state in SET_STATES if task_id in self.sets[state]]
 
     def check(self) -> None:
-        """Fails unless every task is in exactly one place, and its state says which (invariant 1)."""
+        """Asserts that every task has exactly one location, and that its state matches it (invariant 1)."""
         assert not self.settled, f"acknowledged entries left in the stream: {self.settled}"
         tasks = {task_id for task_id, stored in self.hashes.items() if "msg" in stored}
         assert tasks == set(self.hashes), f"zombies: {set(self.hashes) - tasks}"
@@ -55,7 +58,7 @@ class Snapshot:
             places = self.places(task_id)
             assert len(places) == 1, f"{task_id} is in {[p.label for p in places]}"
             state = int(self.hashes[task_id]["state"])
-            # an entry that a blocking read has delivered is marked active by the fetch that takes it in
+            # after a blocking read, the task is marked active only by the next fetch
             allowed = {State.PENDING, State.ACTIVE} if places == [State.ACTIVE] else set(places)
             assert state in allowed, f"{task_id} is {places[0].label}, its state says {state}"
         named = Counter(self.waiting) + Counter(task_id for task_id, _ in self.owned.values())
@@ -65,7 +68,7 @@ class Snapshot:
 
 
 class Bench:
-    """A queue. ``run`` sends commands; the rest are shorthands for what tests do again and again."""
+    """A queue on a real server. ``run`` sends a command; the other methods are shorthands for tests."""
 
     def __init__(self, redis: redis_py.Redis, runner: SyncRunner, namespace: str, name: str = "q") -> None:
         self.redis = redis
@@ -101,14 +104,14 @@ class Bench:
         return self.run(consume.fetch(self.queue, consumer, count, list(delivered)))
 
     def take(self, task_id: str = "a", consumer: str = "c1", **changes: Any) -> Fetched:
-        """Enqueues a task and has a consumer fetch it."""
+        """Enqueues a task, fetches it as ``consumer``, and returns it."""
         self.group()
         self.add(task_id, **changes)
         (found,) = self.fetch(consumer)
         return found
 
     def block(self, consumer: str = "c1") -> bytes:
-        """The entry that a blocking read delivers, which no fetch has taken in yet."""
+        """Makes a blocking read, and returns the id of the delivered entry, which is not yet fetched."""
         ((_, entry),) = self.run(consume.block([self.queue], consumer, 1000))
         return entry
 
@@ -127,7 +130,7 @@ class Bench:
         return decode(raw)
 
     def look(self) -> Snapshot:
-        """Everything the queue holds."""
+        """Reads the queue's stream, sets and task hashes into a `Snapshot`."""
         redis: Any = self.redis
         queue, found = self.queue, Snapshot()
         entries = {
@@ -140,7 +143,7 @@ class Bench:
             for item in redis.xpending_range(queue.stream, GROUP, "-", "+", 10_000):
                 entry = item["message_id"].decode()
                 found.owned[entry] = (entries.get(entry, ""), item["consumer"].decode())
-        is_indexed = redis.exists(queue.flow)  # then entries also wait before the group's position
+        is_indexed = redis.exists(queue.flow)  # then waiting entries may also precede the group's position
         for entry, task_id in entries.items():
             if entry not in found.owned if is_indexed else _entry(entry) > _entry(last):
                 found.waiting.append(task_id)

@@ -13,14 +13,17 @@ from tests.support.queues.bench import Bench
 
 
 def record(task_id: str, **changes: Any) -> bytes:
-    """The line of a task that has just succeeded. ``ending`` is its result or error."""
+    """Returns the history record of a task that has just succeeded, with ``changes`` to its fields.
+
+    The field ``ending`` is the task's result or error.
+    """
     facts = {"kind": "send", "outcome": "succeeded", "ended_at": time.time(), "took_s": 0.25, "attempt": 1}
     facts |= {"worker": "web1-1", "key": "", "args": "", "ending": ""}
     return encode((task_id, *(facts | changes).values()))
 
 
 def add(bench: Bench, lines: Iterable[bytes], **keys: Any) -> None:
-    """Adds the records of one cycle. ``keys`` are those of ``history``."""
+    """Writes history records as one worker cycle would. ``keys`` are the settings of ``history``."""
     bench.run(register_queues(bench.namespace, [bench.queue.name]))
     for command in add_ended(bench.queue, HistoryConfig(**keys), lines):
         bench.run(command)

@@ -57,14 +57,14 @@ HANDLERS = """
 KINDS = {name: f"handlers:{name}" for name in ("first", "add_one", "member", "merge", "last")}
 
 PARTS = ("0", "1", *(f"2:m{number}" for number in range(4)), "2:cb", "3", "4")
-"""What follows the chain's id in those of its tasks."""
+"""The suffixes that follow the chain's id in the ids of its tasks."""
 
 
 def five_steps(chain: int, queues: Sequence[str] = ("default", "default", "members")) -> Chain:
-    """The last task writes ``100 * chain + 3`` into the ledger, as ``value``.
+    """Builds the chain. Its last task writes ``100 * chain + 3`` to the ledger, as ``value``.
 
     Args:
-        queues: of the tasks before the group, of those after it, and of the group.
+        queues: the queues for the tasks before the group, for those after it, and for the group.
     """
     before, after, members = queues
     group = Group()

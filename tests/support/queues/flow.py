@@ -1,4 +1,4 @@
-"""Chains and groups on a real server without a worker: tasks are fetched and ended here, as a worker does."""
+"""Runs chains and groups on a real server without a worker: the test fetches and ends the tasks itself."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def chain_of(n: int) -> Chain:
 
 
 def group_of(n: int, **options: Any) -> Group:
-    """Members in the queue ``default``, and a callback in ``cbq``."""
+    """Returns a group of ``n`` members, by default in the queue ``default``, with a callback in ``cbq``."""
     group = Group()
     for i in range(n):
         group.add("member", {"i": i}, **options)
@@ -44,7 +44,7 @@ def group_of(n: int, **options: Any) -> Group:
 
 
 class Flow:
-    """Queues of one namespace."""
+    """Enqueues, fetches and ends tasks in the queues of one namespace, as a client and a worker would."""
 
     def __init__(self, url: str, redis: redis_py.Redis, runner: SyncRunner, namespace: str) -> None:
         self.redis: Any = redis
@@ -65,31 +65,31 @@ class Flow:
         return self.client.enqueue_group(group).id
 
     def fetch(self, name: str = "default", count: int = 1, consumer: str = "c1") -> list[Fetched]:
-        """Tasks that are ready."""
+        """Fetches up to ``count`` pending tasks from the queue ``name``."""
         self.run(consume.create_group(self.queue(name)))
         return self.run(consume.fetch(self.queue(name), consumer, count)).tasks
 
     def take(self, task_id: str, name: str = "default") -> Fetched:
-        """The one ready task of a queue, which must be this one."""
+        """Fetches the next pending task of the queue ``name``, and asserts that it is ``task_id``."""
         (run,) = self.fetch(name)
         assert run.task_id == task_id
         return run
 
     def move(self, run: Fetched, result: bytes | None = None) -> Transition:
-        """What a worker makes of a success."""
+        """Returns the transition that a worker would choose after the run's success."""
         message = decode(run.msg or b"")
         return decide(
             run.entry, message, Succeeded(result), RetryDelay(1, 1), namespace=self.namespace.prefix
         )[0]
 
     def kept(self, run: Fetched, result: bytes | None = None) -> Retained:
-        """What a worker makes of the success of a task that something follows."""
+        """Returns the `Retained` transition for the success of a task that has a follow-up."""
         move = self.move(run, result)
         assert isinstance(move, Retained)
         return move
 
     def succeed(self, run: Fetched, result: bytes | None = None, name: str = "default") -> list[bytes]:
-        """Ends a run well; returns it if it was lost."""
+        """Ends a run as a success. The result lists the run if it no longer owned its task."""
         move, queue = self.move(run, result), self.queue(name)
         if isinstance(move, Retained):
             return self.run(finish.retain(queue, [move]))
@@ -97,7 +97,7 @@ class Flow:
         return self.run(finish.complete(queue, [move]))
 
     def finish(self, task_id: str, result: bytes | None = None, name: str = "default") -> None:
-        """Runs the one ready task of a queue to its good end."""
+        """Fetches ``task_id``, which must be the queue's next pending task, and ends it as a success."""
         assert self.succeed(self.take(task_id, name), result, name) == []
 
     def bury(self, run: Fetched, name: str = "default") -> None:
@@ -107,7 +107,7 @@ class Flow:
         assert self.run(finish.archive(self.queue(name), [Archived(run.entry, run.task_id, message)])) == []
 
     def revive(self, task_id: str, name: str = "default") -> None:
-        """What `task run` does with a dead letter."""
+        """Makes a dead letter pending again, as `task run` does."""
         queue = self.queue(name)
         assert self.redis.zrem(queue.archived, task_id) == 1
         self.redis.hset(queue.task(task_id), "state", 1)
@@ -131,7 +131,7 @@ class Flow:
         return {member.decode() for member in self.redis.smembers(self.queue(name).group(group_id))}
 
     def keys(self) -> list[bytes]:
-        """All keys but the marks of resent calls, the aliases of locks, and the log of actions."""
+        """Returns the namespace's keys, except receipts, the aliases of locks, and the log of actions."""
         found = self.redis.scan_iter(f"{self.namespace.prefix}:*", count=1000)
         return [key for key in found if b"}:call:" not in key and not key.endswith((b":actions", b":alias"))]
 
@@ -139,7 +139,7 @@ class Flow:
         return {key.decode().removeprefix(self.namespace.prefix + ":") for key in self.keys()}
 
     def dump(self) -> dict[str, Any]:
-        """All that is there, in the form of the dumps in tests/data/wire."""
+        """Returns the contents of `keys`, in the format of the dumps in tests/data/wire."""
         prefix, found = self.namespace.prefix, {}
         for key in self.keys():
             kind = self.redis.type(key).decode()
@@ -163,7 +163,10 @@ class Flow:
 
 
 def comparable(dump: dict[str, Any], now: float) -> dict[str, Any]:
-    """A dump without what differs between two runs: random ids, instants (as seconds from `now`), entries."""
+    """Normalizes a dump, so that the dumps of two test runs can be compared.
+
+    Random ids and entry ids are removed, and times become coarse offsets from ``now``.
+    """
     found: dict[str, Any] = {}
     for key, value in dump.items():
         kind = value["type"]

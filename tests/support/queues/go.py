@@ -1,4 +1,4 @@
-"""chronos-go 1.2 as seen from Redis: its operations, command for command."""
+"""Imitates chronos-go 1.2 by sending the same Redis commands as its operations do."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.queues.bench import Bench
 
 
 class Go:
-    """A Go process beside ours, on the same queue."""
+    """A simulated chronos-go process that uses the queue of a `Bench`."""
 
     def __init__(self, bench: Bench, consumer: str = "go") -> None:
         self.bench = bench
@@ -22,7 +22,7 @@ class Go:
         self.consumer = consumer
 
     def enqueue(self, task_id: str, **changes: Any) -> None:
-        """Stores a task whatever is there under its id."""
+        """Enqueues a task, and overwrites any task with the same id."""
         with self.redis.pipeline(transaction=True) as pipe:
             msg = encode(self.bench.message(task_id, **changes), State.PENDING)
             pipe.hset(self.queue.task(task_id), mapping={"msg": msg, "state": 1})
@@ -72,7 +72,7 @@ class Go:
         self._move(entry, message, State.COMPLETED, now + message.retention)
 
     def recover(self) -> int:
-        """Takes over every pending entry, whoever owns it, as after its idle time."""
+        """Recovers every delivered entry, as if its lease had expired, and returns their number."""
         _, claimed, *_ = self.redis.xautoclaim(self.queue.stream, GROUP, self.consumer, 0, "0")
         for entry, fields in claimed:
             raw = self.redis.hget(self.queue.task(fields[b"task_id"].decode()), "msg")
@@ -97,7 +97,7 @@ class Go:
         return moved
 
     def requeue(self, entry: bytes, task_id: str) -> None:
-        """What a shutdown does with a batch it had cut short."""
+        """Returns a delivered task to its queue, as chronos-go does with an unfinished batch at shutdown."""
         self._acknowledge(entry)
         if self.redis.exists(self.queue.task(task_id)):
             self.redis.hset(self.queue.task(task_id), "state", 1)
@@ -119,7 +119,7 @@ class Go:
             pipe.execute()
 
     def _move(self, entry: bytes, message: Message, state: State, score: int) -> None:
-        self._acknowledge(entry)  # whether it was still its own is not asked
+        self._acknowledge(entry)  # chronos-go does not check that it still owns the entry
         key = self.queue.task(message.id)
         self.redis.hset(key, mapping={"msg": encode(message, state), "state": int(state)})
         self.redis.zadd(self.queue.set_of(state), {message.id: score})

@@ -1,4 +1,4 @@
-"""Dumps of a real chronos-go (tests/data/wire): to compare with, and to load into a server."""
+"""Reads the Redis dumps of a real chronos-go in tests/data/wire, to compare with or to load into a server."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ WIRE = DATA / "wire"
 NAMES = tuple(sorted(path.stem for path in WIRE.glob("*.json")))
 
 OURS = {name for key, name in vars(Field).items() if key.isupper()} - {Field.MSG, Field.STATE}
-"""Hash fields of ours beyond those that `comparable` leaves out; Go leaves them alone."""
+"""The fields of a task's hash that only chronosd writes, and that chronos-go ignores."""
 
 _UUID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _IN_MSG = re.compile(r'"(queue|group_queue)":"([^"]*)"')
@@ -30,7 +30,7 @@ def dump(name: str) -> dict[str, Any]:
 
 
 def taken_at(dumped: dict[str, Any]) -> float:
-    """When a dump was taken, about; unix seconds."""
+    """Returns the approximate unix time at which a dump was taken."""
     streams = [value for value in dumped.values() if value["type"] == "stream"]
     if not streams:  # a task that was delayed by an hour, and nothing else
         return max(score for value in dumped.values() for _, score in _scores(value)) - 3600
@@ -42,9 +42,9 @@ def _scores(value: dict[str, Any]) -> list[tuple[str, float]]:
 
 
 def essence(dumped: dict[str, Any], now: float) -> dict[str, Any]:
-    """A dump without what differs between two runs, nor what is ours alone.
+    """Normalizes a dump as `comparable` does, and also removes the hash fields that only chronosd writes.
 
-    Random ids of single tasks become their payloads, so that each can be told from the others.
+    The random id of a single task is replaced with the task's payload, so that tasks remain distinguishable.
     """
     text, prefix = json.dumps(dumped), next(iter(dumped)).partition(":")[0]
     text = re.sub(rf'"{prefix}:', '"chronos:', text)
@@ -57,13 +57,13 @@ def essence(dumped: dict[str, Any], now: float) -> dict[str, Any]:
     for key, value in found.items():
         for field in OURS:
             value.get("fields", {}).pop(field, None)
-        if key.endswith(":archived"):  # they stay, and so are of any age
+        if key.endswith(":archived"):  # dead letters stay, so their scores may be of any age
             value["members"] = sorted(value["members"])
     return found
 
 
 def go(name: str) -> dict[str, Any]:
-    """The essence of a dump."""
+    """Returns the normalized form of the chronos-go dump with this name: see `essence`."""
     dumped = dump(name)
     return essence(dumped, taken_at(dumped))
 
@@ -72,11 +72,11 @@ def go(name: str) -> dict[str, Any]:
 
 
 class Loaded:
-    """A dump in a server, in a namespace, its queues under names of their own (``label.name``): so that
-    several are beside each other.
+    """Loads a chronos-go dump into a namespace on a server.
 
-    What waits for a time is due, what is kept is kept on. What was pending is so, for a consumer that has
-    been silent for a minute.
+    With a ``label``, the queues are renamed to ``label.name``, so that several dumps can share the namespace.
+    Scheduled and retrying tasks are due at once, and completed tasks are kept for another hour. Delivered
+    entries belong to a consumer that has been idle for a minute.
     """
 
     def __init__(self, redis: redis_py.Redis, name: str, namespace: str, label: str = "") -> None:
@@ -93,12 +93,12 @@ class Loaded:
             getattr(self, f"_load_{value['type']}")(self.key(key), value)
 
     def key(self, key: str) -> str:
-        """The key that one of the dump's has become."""
+        """Translates a key of the dump into the key under which it was loaded."""
         rest = key.removeprefix(self._prefix)
         return self.namespace + rest.replace("{", "{" + self._label, 1)
 
     def text(self, value: str) -> str:
-        """A message, with the queues that it names and the lock that it has as they are called here."""
+        """Translates the queue names and the unique key in a message of the dump into their loaded form."""
         value = _IN_MSG.sub(lambda m: f'"{m[1]}":"{self._label}{m[2]}"' if m[2] else m[0], value)
         return value.replace(
             f'"unique_key":"{self._prefix}:{{', f'"unique_key":"{self.namespace}:{{{self._label}'

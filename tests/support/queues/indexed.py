@@ -13,7 +13,11 @@ from tests.support.queues.bench import Bench
 
 
 class Indexed:
-    """Task ids begin with their key: ``a1`` has the key ``a``. Those that begin with ``_`` have none."""
+    """Drives a queue that has an index.
+
+    A task's key is the first character of its id: ``a1`` has the key ``a``. An id that begins with ``_`` has
+    no key.
+    """
 
     def __init__(self, bench: Bench) -> None:
         self.bench, self.queue, self.redis = bench, bench.queue, bench.redis
@@ -36,7 +40,7 @@ class Indexed:
             assert set(self.bench.run(enqueue.enqueue(self.queue, tasks))) == {"pending"}
 
     def deliver(self, count: int = 100, **options: Any) -> consume.Delivery:
-        """A fetch, which releases the slots of the tasks that have ended since the last one."""
+        """Fetches tasks, and releases the key slots of the tasks that have ended since the last fetch."""
         ended, self._ended = self._ended, []
         delivery = self.bench.run(consume.fetch(self.queue, "c1", count, ended=ended, **options))
         self.running |= {task.task_id: task for task in delivery.tasks}
@@ -46,7 +50,7 @@ class Indexed:
         return [task.task_id for task in self.deliver(count, **options).tasks]
 
     def end(self, task_id: str) -> Fetched:
-        """Forgets a run, whose slot the next fetch names."""
+        """Removes a task from ``running``, and returns its run. The next fetch releases its key slot."""
         run = self.running.pop(task_id)
         if run.flow.slot:
             self._ended.append(run.flow.slot)
@@ -61,7 +65,10 @@ class Indexed:
         self.bench.run(finish.retry(self.queue, [move]))
 
     def maintain(self) -> Maintained | None:
-        """Passes until the index has caught up. Returns the first that rebuilt it, else the last."""
+        """Runs maintenance passes until the index has caught up.
+
+        Returns the result of the first pass that rebuilt the index, or else of the last pass.
+        """
         states = [self.bench.run(maintain_index(self.queue))]
         while states[-1] is not None and states[-1].is_behind:
             states.append(self.bench.run(maintain_index(self.queue, checked=states[-1].checked)))

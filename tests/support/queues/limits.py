@@ -1,4 +1,4 @@
-"""What limits come to, by the handlers' own account."""
+"""Measures the concurrency that handlers have actually had, from their ledgers."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ class ManyQueues:
         return self.runner.drive(send_all(commands))
 
     def announce(self, name: str = DAEMON, **options: Any) -> None:
-        """Announces a daemon that serves all queues, and does not lapse on a busy machine."""
+        """Announces a daemon that serves all queues. The announcement lasts an hour, for busy machines."""
         key, limits = self.namespace.daemons, dict.fromkeys(self.names)
         self.send(server.announce(self.namespace, name, 30, self.names, limits=limits, **options))
         (members,) = self.send(redis_command("ZRANGE", key, 0, -1))
@@ -80,7 +80,7 @@ class ManyQueues:
 
     @property
     def states(self) -> Sequence[Callable[[QueueKeys, int], None]]:
-        """Each puts a queue into a state, with about so many tasks."""
+        """Functions that each put a queue into a typical state, given the queue and a number of tasks."""
         return (
             self.backlog,
             self.retries,

@@ -1,4 +1,4 @@
-"""One queue as it stands in Redis: what a test looks at to learn what a daemon has left there."""
+"""Reads one queue in Redis, so that a test can check what a daemon has left there."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ SETS = (State.SCHEDULED, State.RETRY, State.ARCHIVED, State.COMPLETED)
 
 
 class QueueView:
-    """Reads with a plain client, never through the code under test."""
+    """Reads a queue with a plain Redis client, and not through the code under test."""
 
     def __init__(self, client: redis_py.Redis, namespace: str, name: str = "default") -> None:
         self.redis = client
         self.keys = Namespace(namespace).queue(name)
 
     def entries(self) -> int:
-        """Stream entries: ready and delivered."""
+        """Returns the number of stream entries, both waiting and delivered."""
         return int(self.redis.xlen(self.keys.stream))
 
     def pending(self) -> int:
@@ -29,7 +29,7 @@ class QueueView:
         return int(self.redis.xpending(self.keys.stream, GROUP)["pending"])
 
     def owners(self) -> dict[str, int]:
-        """Consumers of the group, each with how many entries are pending for it."""
+        """Returns the number of unacknowledged entries of each consumer, keyed by the consumer's name."""
         consumers = self.redis.xinfo_consumers(self.keys.stream, GROUP)
         return {consumer["name"].decode(): int(consumer["pending"]) for consumer in consumers}
 
@@ -53,21 +53,26 @@ class QueueView:
         return value
 
     def wait_marked(self, task_ids: Iterable[str]) -> None:
-        """Waits until Redis knows that the tasks run, which is a cycle after their start. Only then does
-        another host charge them for a lost lease."""
+        """Waits until the tasks have running marks, which their worker writes one cycle after their start.
+
+        Only then does another host charge them for a lost lease.
+        """
         waited = list(task_ids)
         wait_until(
             lambda: all(self.field(task_id, "run") for task_id in waited), what="the marks of the runs"
         )
 
     def unfinished(self) -> int:
-        """Tasks that have yet to run, or to run again: ready, delivered, scheduled, retrying."""
+        """Returns the number of tasks that are pending, active, scheduled or awaiting a retry."""
         pipeline = self.redis.pipeline(transaction=False)
         pipeline.xlen(self.keys.stream).zcard(self.keys.scheduled).zcard(self.keys.retry)
         return sum(pipeline.execute())
 
     def places(self, task_ids: Iterable[str]) -> dict[str, list[str]]:
-        """Where each task is: the names of its places. Invariant 1 allows one, or none once it has ended."""
+        """Returns the names of each task's locations, such as "stream" or "retry", keyed by task id.
+
+        Invariant 1 allows one location, or none after the task has been deleted.
+        """
         found: dict[str, list[str]] = {task_id: [] for task_id in task_ids}
         for _, fields in self.redis.xrange(self.keys.stream):
             found.setdefault(fields[b"task_id"].decode(), []).append("stream")

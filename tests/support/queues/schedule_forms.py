@@ -1,4 +1,4 @@
-"""One interface to a schedule in the file, in code and in Redis, with a daemon's schedulers run by hand."""
+"""One interface to schedules in the file, in code and in Redis. The test runs the schedulers' passes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Deployment:
         self.form, self.client, self.inspector = form, client, inspector
         self.runner, self.namespace = client.core.sender.runner, client.core.namespace
         self.declares = ""
-        """The options of ``@handler``."""
+        """The source text of further arguments for ``@handler``."""
         self.parameters = "n: int = 1"
         self._directory = directory
         self._schedules: tuple[Schedule, ...] = ()
@@ -65,7 +65,7 @@ class Deployment:
             lines += [f"job.schedule({name!r}, **{keys!r})" for name, keys in self._wanted.items()]
         elif self.form == "file":
             file["schedules"] = {name: {"kind": "job", **keys} for name, keys in self._wanted.items()}
-        self._directory /= "next"  # no cache of Python knows it
+        self._directory /= "next"  # a new directory, which Python's import caches do not know
         self._directory.mkdir()
         (self._directory / f"{_MODULE}.py").write_text("\n".join(lines))
         (self._directory / "chronos.yaml").write_text(json.dumps(file))
@@ -79,7 +79,7 @@ class Deployment:
         self.run()
 
     def restart(self, import_s: float = 0.0) -> None:
-        """Replaces the schedulers, in the steps of a start."""
+        """Replaces the schedulers as a daemon's start would, if its import took ``import_s``."""
         in_file = [schedule for schedule in self._schedules if not schedule.in_code]
         self.scheduler = Scheduler(self.namespace, "daemon", "file", in_file)
         self.scheduler.hold(import_s)
@@ -101,7 +101,7 @@ class Deployment:
             pass
 
     def make_due(self, ago: int = 0, import_s: float = 0.0) -> int:
-        """Moves the next occurrence of each hourly schedule into the past, and restarts. Returns its time."""
+        """Makes each hourly schedule due ``ago`` seconds ago, and restarts. Returns that unix time."""
         at = int(self.inspector.server_time()) - ago
         for schedule in self._schedules:
             self.runner.run(

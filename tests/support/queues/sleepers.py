@@ -1,4 +1,4 @@
-"""Parents that wait, whose attempts a test makes with the broker's commands."""
+"""Parent tasks that wait for children. The test makes their attempts with the broker's commands."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ CHAIN = Chain().then("child", queue="children")
 
 
 class Parent:
-    """An active task, and the `Store` of its steps."""
+    """An active task on a real server, which also acts as the `Store` for its own steps."""
 
     is_lost, is_verified, may_replay, stopped_by = False, True, True, ""
 
@@ -42,7 +42,7 @@ class Parent:
     store = None
 
     def attempt(self, handler):
-        """The handler's result, or else its outcome."""
+        """Calls ``handler`` as one attempt, and returns its result, or the outcome for its exception."""
         steps = Steps(self.flow.run(read_attempt(self.queue, self.id)).fields, self)
         try:
             return handler(
@@ -70,7 +70,7 @@ class Parent:
 
 
 def fields_of(waits):
-    """What a task stores when it goes to sleep in these waits."""
+    """Returns the hash fields that a task stores when it goes to sleep in these waits."""
     events = [wait.event(name) for name, wait in waits.items()]
     return {
         Field.STEPS: b"1",
@@ -104,7 +104,7 @@ STEP = {Field.STEPS: b"1", "step:charge": b"7"}
 
 
 def put_to_sleep(flow, fields=STEP, name="default", last_err=""):
-    """Ends an attempt at the next task with these fields, for an hour. Returns the task's id."""
+    """Fetches the next task, and makes it sleep for an hour with these hash fields. Returns its id."""
     (run,) = flow.fetch(name)
     message = decode(run.msg)
     message.last_err = last_err

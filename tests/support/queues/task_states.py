@@ -13,7 +13,7 @@ every_state = pytest.mark.parametrize("state", list(State), ids=lambda state: st
 
 
 def put_in(bench: Bench, state: State, *ids: str, **changes: Any) -> None:
-    """Brings tasks into a state, by the ways that lead there."""
+    """Enqueues tasks, and brings them into a state with the broker's normal transitions."""
     bench.group()
     for task_id in ids:
         if state is State.SCHEDULED:

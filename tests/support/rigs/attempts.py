@@ -1,4 +1,4 @@
-"""Makes the attempts at one task in this process, as a worker would, and lets no time pass between them."""
+"""Runs the attempts of one task in this process, as a worker would, but without waiting between them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,11 @@ from chronosd.testing.attempt import attempt, attempt_async
 
 
 class Attempts:
-    """What the attempts have stored is in ``fields``. With ``wakes_early``, sleeps may be provisional."""
+    """Runs a handler's attempts, and keeps what they store in ``fields`` instead of Redis.
+
+    With ``wakes_early``, a sleep may be shortened as in a real worker: see
+    `chronosd.handlers.durable.early_wakes`.
+    """
 
     is_lost, is_verified, may_replay, stopped_by = False, True, True, ""
 
@@ -37,7 +41,7 @@ class Attempts:
         return self._ended(attempt(make_handler("kind", self.func), b"null", self._next_task()))
 
     async def one_async(self):
-        """`one` in the running loop, where the branches that the handler leaves behind go on."""
+        """Like `one`, but in the running event loop, where the handler's leftover branches keep running."""
         return self._ended(await attempt_async(make_handler("kind", self.func), b"null", self._next_task()))
 
     def _next_task(self):
@@ -53,7 +57,7 @@ class Attempts:
         return outcome
 
     def until_awake(self):
-        """The first outcome that is no sleep."""
+        """Runs attempts until one does not end in a sleep, and returns that outcome."""
         for _ in range(50):
             if not isinstance(outcome := self.one(), Sleeping):
                 return outcome

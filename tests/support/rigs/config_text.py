@@ -14,12 +14,12 @@ MINIMAL = "queues: [default]\nhandlers: {'email:send': 'app.mail:send'}\n"
 
 
 def read(text: str, **env: str) -> Config:
-    """The configuration of a file /etc/chronosd/chronos.yaml with that text and environment."""
+    """Parses a text as if it were /etc/chronosd/chronos.yaml, with these environment variables."""
     return parse(text, source="chronos.yaml", base=Path("/etc/chronosd"), env=env)
 
 
 def problems(text: str, **env: str) -> list[str]:
-    """The lines that are told of such a file, each on one line."""
+    """Returns the error messages for an invalid configuration, and asserts that each is one line."""
     with pytest.raises(ConfigError) as caught:
         read(text, **env)
     assert all("\n" not in problem for problem in caught.value.problems)

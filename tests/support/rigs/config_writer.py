@@ -1,4 +1,4 @@
-"""Writes chronos.yaml from a flat list of dotted paths in a style, and remembers where each key was put."""
+"""Writes chronos.yaml in a given YAML style from dotted paths, and records the position of each key."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from dataclasses import dataclass, field
 
 @dataclass
 class Written:
-    """A text in the making, and where each key was put: path → marks, one per time it was written."""
+    """The YAML that has been written so far.
+
+    ``marks`` maps each dotted path to the line and column of each of its occurrences.
+    """
 
     lines: list[str] = field(default_factory=lambda: [""])
     marks: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
@@ -30,7 +33,7 @@ Pairs = list[tuple[str, "str | Pairs"]]
 
 
 def pairs(values: list[tuple[str, str]], prefix: str = "") -> Pairs:
-    """Nest a flat list of dotted paths; paths written twice stay twice."""
+    """Nests a flat list of dotted paths and values. A path that occurs twice is kept twice."""
     out: Pairs = []
     for path, value in values:
         parts = path.removeprefix(prefix).split(".")

@@ -1,6 +1,8 @@
-"""Samples of real threads, for the tests of `concurrency: auto`. To record them again, on an idle host:
+"""Recorded CPU samples of real threads, for the tests of `concurrency: auto`.
 
-python -m tests.support.rigs.cpu_samples
+To record them again, run this on an idle host::
+
+    python -m tests.support.rigs.cpu_samples
 """
 
 import hashlib
@@ -33,7 +35,7 @@ def native(over):
 
 
 def sqlite(over):
-    """Releases the GIL at each statement, so it wakes as often as a thread that polls."""
+    """A workload that releases the GIL at each statement, so it wakes as often as a thread that polls."""
     with closing(sqlite3.connect(":memory:")) as connection:
         while not over.is_set():
             connection.execute("select 1").fetchall()
@@ -73,7 +75,7 @@ def polling(over):
 
 
 class ThreadRun:
-    """What the sampler reads of a run."""
+    """Stands in for a `Run`, with only the attributes that the sampler reads."""
 
     def __init__(self, thread):
         self.thread, self.thread_began_s, self.started_ns = thread, 0.0, time.monotonic_ns()
@@ -81,7 +83,10 @@ class ThreadRun:
 
 @contextmanager
 def sampling(works, *, is_in_process=False, root="/proc"):
-    """Runs each function as a task. Yields a function that takes a sample, with the tasks by index."""
+    """Runs each function in a thread, as a task, and yields a function that takes a CPU sample.
+
+    The sample's ``tasks`` are keyed by the index in ``works``.
+    """
     over, threads = threading.Event(), []
     sampler = Sampler(threads, is_in_process=is_in_process, root=root)
     runs = [ThreadRun(number + 1) for number in range(len(works))]
@@ -102,7 +107,7 @@ def sampling(works, *, is_in_process=False, root="/proc"):
 
 
 def recorded(name, host="idle"):
-    """Three seconds of samples."""
+    """Returns the recorded samples of a scenario on a kind of host, which cover three seconds."""
     rows = [row[2:] for row in map(json.loads, FILE.read_text().splitlines()) if row[:2] == [name, host]]
     assert rows
     return [Sample(*row[:-1], {index: Usage(*usage) for index, usage in enumerate(row[-1])}) for row in rows]

@@ -18,7 +18,7 @@ SLOTS = 16
 
 
 class Rig:
-    """An executor, and what it has said."""
+    """An executor, with the runs that it has reported as ended (``ended``) or unstarted (``back``)."""
 
     def __init__(self, board: Board, limit: int = 4) -> None:
         self.board = board
@@ -48,7 +48,7 @@ class Rig:
         return run
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Waits for something that the executor will say."""
+        """Waits until ``condition`` holds, and checks it each time that the executor reports a run."""
         async with asyncio.timeout(20):
             while not condition():
                 self.said.clear()

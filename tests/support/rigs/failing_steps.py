@@ -15,7 +15,7 @@ class Declined(Exception):
 
 
 class Service:
-    """Each operation fails as often as it is told to, and then succeeds."""
+    """A fake service. ``Service(pay=2)`` fails the operation ``pay`` twice, and then lets it succeed."""
 
     def __init__(self, **failures):
         self.failures, self.calls = Counter(failures), []
@@ -37,7 +37,10 @@ def raising(error):
 
 
 def seen_in_attempts(func, use=lambda error: error):
-    """What a handler makes of the error of a step, before and after a sleep; and the number of calls."""
+    """Runs a handler that catches the error of the step ``func``, and then sleeps.
+
+    Returns ``use(error)`` for each attempt, and how often ``func`` was called.
+    """
     seen, calls = [], []
 
     def counted():

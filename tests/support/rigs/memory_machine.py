@@ -1,4 +1,4 @@
-"""A simulated container, in which workers run tasks under the rule for memory. Sizes are MiB."""
+"""A simulated container whose workers start tasks as their `MemoryBudget` allows. Sizes are in MiB."""
 
 from collections import Counter, deque
 from dataclasses import dataclass, field
@@ -19,7 +19,10 @@ class OutOfMemory(AssertionError):
 
 @dataclass(eq=False)
 class Job:
-    """Holds ``size`` from ``after_s`` until its end. The first in a worker also loads ``cache``."""
+    """A simulated task that uses ``size`` from ``after_s`` until its end.
+
+    The first task of a kind in a worker also loads ``cache``, which stays.
+    """
 
     kind: str
     size: float = 0.05
@@ -27,9 +30,9 @@ class Job:
     after_s: float = 0.0
     cache: float = 0.0
     grows: bool = False
-    """It reaches its size only at its end."""
+    """Whether the task grows linearly, and reaches its size only at its end."""
     buffer: float = 0.0
-    """What it takes from the application's pool, which never releases memory."""
+    """The memory that the task takes from the application's pool, which never releases memory."""
     started_at: float | None = None
     ended_at: float | None = None
 
@@ -58,7 +61,10 @@ class Worker:
 
 
 class Machine:
-    """With ``keeps_blocks``, the allocator never returns memory, and gives it to later tasks instead."""
+    """A simulated container with a memory limit, and its workers.
+
+    With ``keeps_blocks``, the allocator never returns memory, and gives it to later tasks instead.
+    """
 
     def __init__(self, limit, workers=2, *, keeps_blocks=False, exempt=()):
         self.limit, self.keeps_blocks, self.exempt = limit, keeps_blocks, exempt
@@ -77,7 +83,10 @@ class Machine:
         return self.limit - sum(worker.used for worker in self.workers)
 
     def run(self, added=(), *, until=None, seconds=600):
-        """Runs until all tasks that can end have, or ``until`` holds. Returns how long that took."""
+        """Adds tasks, and simulates until they have ended or ``until`` holds. Returns the seconds taken.
+
+        Tasks that last for ever are not waited for.
+        """
         self.queue.extend(added)
         until = until or (lambda: all(job.ended_at or job.duration_s == FOREVER for job in added))
         for step in range(round(seconds / STEP_S)):

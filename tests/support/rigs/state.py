@@ -19,8 +19,9 @@ def make_worker(
     queues: dict[str, Any] | None = None,
     **keys: Any,
 ) -> WorkerState:
-    """Over the queues of a board. ``queues`` has the settings of those that need any, ``keys`` the top-level
-    ones of a chronos.yaml.
+    """Returns a `WorkerState` for the queues of a board.
+
+    ``queues`` has the settings of the queues that need any, and ``keys`` are top-level keys of chronos.yaml.
     """
     settings = {name: (queues or {}).get(name, {}) for name in board.queues}
     config = Config.model_validate({"namespace": namespace, "queues": settings, "handlers": {}, **keys})

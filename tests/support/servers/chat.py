@@ -15,7 +15,7 @@ TOKEN = "t0ken-of-the-chat"
 
 
 class Chat(ThreadingHTTPServer):
-    """``mode`` is ``accept``, ``refuse`` or ``hang``. A request that hangs is never accepted."""
+    """A fake chat webhook. ``mode`` is ``accept``, ``refuse`` or ``hang``; only ``accept`` keeps posts."""
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), _Webhook)
@@ -34,7 +34,7 @@ class Chat(ThreadingHTTPServer):
 
 
 class TlsChat(Chat):
-    """Has a certificate that only tests trust."""
+    """A `Chat` with TLS, whose certificate only the tests trust."""
 
     def __init__(self):
         super().__init__()
@@ -70,7 +70,7 @@ class MailServer(socketserver.TCPServer):
         self.url = f"mailto://127.0.0.1:{self.server_address[1]}?from=daemon@shop.test&to=ops@shop.test"
         self.mails = []
         self.unknown = set()
-        """The recipients that get 550."""
+        """The recipients that the server rejects with the status 550."""
 
 
 class _Smtp(socketserver.StreamRequestHandler):

@@ -1,7 +1,7 @@
 """A real Redis Cluster on free ports of 127.0.0.1: three primaries, and a replica of each if wanted.
 
-Every node is started with a file that names the others, so that they need not be introduced to each other.
-What is left of the start is the two seconds for which a new primary takes no commands.
+Each node starts with a file that lists the other nodes, so no ``CLUSTER MEET`` is needed. The start still
+takes the two seconds for which a new primary accepts no commands.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ class Node(NamedTuple):
     id: str
     port: int
     server: EmbeddedServer
-    """``kill()`` and ``start()`` restart it; ``paused(node.server.pid)`` makes it silent."""
+    """The node's process. ``kill()`` and ``start()`` restart it; ``paused(server.pid)`` freezes it."""
     redis: Any
     """A plain client of this node alone; it follows no redirection."""
 
 
 class Cluster:
-    """The nodes, ``nodes[:3]`` being the primaries at first, and what tests ask them and do to them.
+    """Starts, inspects and reshards a test cluster. At the start, ``nodes[:3]`` are the primaries.
 
     Args:
         directory: for the files of the nodes.
-        replicas: one for each primary.
-        node_timeout_s: after so long a silent primary is replaced by its replica.
-        before: puts something before a primary, given its URL; returns the port to which the cluster sends
-            clients then. Not with replicas, which would go there too.
-        extra_args: for every server.
+        replicas: whether each primary gets a replica.
+        node_timeout_s: how long a primary may be silent before its replica replaces it.
+        before: a function that gets a primary's URL, starts a proxy for it, and returns the proxy's port.
+            The cluster sends clients to that port. Do not use it with replicas, which would go there too.
+        extra_args: command-line arguments for every server.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class Cluster:
         before: Callable[[str], int] | None = None,
         extra_args: Sequence[str] = (),
     ) -> None:
-        ports = free_ports(PRIMARIES * (2 if replicas else 1), above=10_000)  # of the nodes' own traffic
+        ports = free_ports(PRIMARIES * (2 if replicas else 1), above=10_000)  # the cluster bus port
         urls = [EmbeddedServer(directory / f"node{i}").url for i in range(len(ports))]
         announced = [before(url) for url in urls] if before else ports
         ids = [f"{random.getrandbits(160):040x}" for _ in ports]
@@ -85,7 +85,7 @@ class Cluster:
 
     @property
     def primaries(self) -> list[Node]:
-        """Those that were primaries at the start."""
+        """The nodes that were primaries at the start."""
         return self.nodes[:PRIMARIES]
 
     @property
@@ -131,7 +131,7 @@ class Cluster:
         return [next(found) for _ in range(index + 1)][-1]
 
     def namespace_with(self, node: Node, shared_keys: int, first: int = 0) -> str:
-        """A namespace that has so many of the `SHARED` keys on this primary."""
+        """Returns a namespace for which exactly ``shared_keys`` of the `SHARED` keys are on this primary."""
 
         def on_node(name: str) -> int:
             return sum(self.primary_of(f"{name}:{key}") == node for key in SHARED)
@@ -176,7 +176,7 @@ def _slot(key: str) -> int:
 
 
 def _epoch(node: Node, asked: Node) -> int:
-    """The epoch with which a node claims its slots, as the node ``asked`` knows it."""
+    """Returns the configuration epoch of ``node``, as the node ``asked`` knows it."""
     lines = asked.redis.execute_command("CLUSTER", "NODES").decode().splitlines()
     return next(int(line.split()[6]) for line in lines if line.startswith(node.id))
 
@@ -187,7 +187,7 @@ def _is_up(node: Node) -> bool:
 
 
 def _known_nodes(ids: list[str], ports: list[int], announced: list[int], me: int) -> str:
-    """The file in which a node keeps what it knows of the cluster."""
+    """Returns the text of the cluster configuration file for the node with the index ``me``."""
     lines = []
     for i, (id_, port, public) in enumerate(zip(ids, ports, announced, strict=True)):
         primary = i % PRIMARIES

@@ -31,18 +31,19 @@ def connect(kind: str, folder: str) -> Any:
         return psycopg.connect(host=folder, user="shop", dbname="postgres")
     import pymysql
 
-    # with TLS it first reads all certificates of the system, and some tests kill the process before it has
+    # With TLS, PyMySQL first reads all the system's certificates, and some tests kill the process before that
+    # is done.
     return pymysql.connect(unix_socket=f"{folder}/socket", user="root", database="shop", ssl_disabled=True)
 
 
 @dataclass(frozen=True)
 class Database:
-    """A database that runs."""
+    """A running test database."""
 
     kind: str
     folder: str
     pid: int = 0
-    """Its server; 0 for none."""
+    """The pid of the database's server; 0 for SQLite."""
 
     def connect(self) -> Any:
         """See :func:`connect`."""
@@ -68,7 +69,7 @@ def database(kind: str) -> Iterator[Database]:
 
 
 def _prepare(kind: str, folder: str, user: str | None) -> Sequence[str]:
-    """Creates the files of a server; returns the command that starts it. No test is about a power failure."""
+    """Creates a server's files, and returns the command that starts it, without durable writes."""
     data = f"{folder}/data"
     if kind == "postgresql":
         programs = next(iter(Path("/usr/lib/postgresql").glob("*/bin")), None)
@@ -117,7 +118,7 @@ def _server(command: Sequence[str], folder: str, user: str | None) -> Iterator[i
     try:
         yield server.pid
     finally:
-        # both end their clients' transactions on it: PostgreSQL would wait for them after a TERM
+        # Both signals end the clients' transactions. After SIGTERM, PostgreSQL would wait for its clients.
         server.send_signal(signal.SIGINT if "postgres" in command[0] else signal.SIGTERM)
         server.wait(LONG_S)
 
@@ -125,7 +126,7 @@ def _server(command: Sequence[str], folder: str, user: str | None) -> Iterator[i
 def _answers(kind: str, folder: str) -> bool:
     name = "socket" if kind == "mysql" else ".s.PGSQL.5432"
     try:
-        with socket.socket(socket.AF_UNIX) as probe:  # PyMySQL leaves one open that is refused
+        with socket.socket(socket.AF_UNIX) as probe:  # PyMySQL leaks a refused socket
             probe.connect(f"{folder}/{name}")
         connect(kind, folder).close()
     except Exception:  # each driver has errors of its own

@@ -1,4 +1,4 @@
-"""What a server is asked: every command of a stretch of time, those of scripts included."""
+"""Records the commands that a Redis server executes, including those of scripts, with MONITOR."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _LINE = re.compile(r"^\+[\d.]+ \[[^\]]*\] (.*)\r\n", re.MULTILINE)
 
 
 class Monitor:
-    """``with Monitor("/path/to.sock") as seen: ...``, then ``seen.commands``."""
+    """Records a server's commands: ``with Monitor("/path/to.sock") as seen: ...``, then ``seen.commands``."""
 
     def __init__(self, path: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -66,7 +66,7 @@ class Monitor:
 
 
 def unbounded(words: list[str]) -> bool:
-    """Whether a command reads all keys, or all of what may be long."""
+    """Whether a command's cost has no bound, because it covers all keys or a whole collection."""
     upper = [word.upper() for word in words]
     match upper:
         case ["KEYS" | "SMEMBERS" | "HVALS" | "HKEYS" | "SORT" | "FLUSHALL" | "FLUSHDB", *_]:

@@ -11,7 +11,7 @@ from chronosd.config.paths import socket_address
 
 
 class _LongPathConnection(redis_py.UnixDomainSocketConnection):
-    """A test's directory may be too deep for the address of a socket."""
+    """A Unix socket connection that also works if the socket's path is too long for an address."""
 
     def _connect(self) -> Any:
         path = self.path
@@ -25,7 +25,7 @@ class _LongPathConnection(redis_py.UnixDomainSocketConnection):
 def connect(url: str) -> redis_py.Redis:
     """A plain client that neither retries nor waits long, so that what a test sees is what the server did."""
     client = redis_py.Redis.from_url(url, retry=Retry(NoBackoff(), 0), socket_timeout=10)
-    client.set_response_callback("SMEMBERS", set)  # the lowest redis-py returns a list
+    client.set_response_callback("SMEMBERS", set)  # the oldest supported redis-py returns a list
     if url.startswith("unix:"):
         client.connection_pool.connection_class = _LongPathConnection
     return client

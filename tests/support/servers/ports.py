@@ -8,10 +8,10 @@ from itertools import islice
 
 
 def free_ports(wanted: int, *, above: int = 0) -> list[int]:
-    """Different ports, below those that the kernel gives to outgoing connections.
+    """Returns ``wanted`` distinct free ports, below the range for outgoing connections.
 
     Args:
-        above: the ports that are so much higher are free too.
+        above: an offset; for each returned port, ``port + above`` is free too.
     """
     candidates = random.sample(range(10_000, 20_000), 1000)
     return list(islice((port for port in candidates if _is_free(port) and _is_free(port + above)), wanted))

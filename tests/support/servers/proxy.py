@@ -1,4 +1,4 @@
-"""A TCP relay in front of a server, to be made mute, slow or hostile while clients are connected."""
+"""A TCP relay in front of a server, which tests can make mute, slow or faulty while clients are connected."""
 
 from __future__ import annotations
 
@@ -24,22 +24,23 @@ _RST_ON_CLOSE = struct.pack("ii", 1, 0)
 
 
 class Proxy:
-    """Relays 127.0.0.1:``port`` to the server at *upstream* (``unix://`` or ``redis://``), by ``mode``:
+    """Relays 127.0.0.1:``port`` to the server at *upstream* (``unix://`` or ``redis://``).
 
-    ``pass``     both ways, unchanged
-    ``mute``     connections are accepted; nothing is relayed (what arrives waits and is relayed later)
-    ``delay``    requests pass, replies come ``delay_s`` late
-    ``drip``     requests pass, replies come one byte a second
-    ``half-open``  the server has lost its connections and the clients do not know: what they send is lost,
-                 and after this mode answered by a RST, as by a host that has restarted
-    ``reset``    connections get a RST, old ones and new ones
-    ``swallow``  requests reach the server and are executed, replies are thrown away
-    ``refuse``   old connections are closed, new ones are refused
+    The attribute ``mode`` chooses its behaviour::
 
-    ``mode`` may be set at any time and is in force when the assignment returns. One thread does it all.
+        pass       relays both ways, unchanged
+        mute       accepts connections, but holds back all data until the mode changes
+        delay      relays requests, and delays replies by ``delay_s``
+        drip       relays requests, and sends replies at one byte a second
+        half-open  closes the server's side without telling the clients, and discards what they send;
+                   after this mode, their next data gets a RST, as from a host that has restarted
+        reset      sends a RST on old and new connections
+        swallow    relays requests, which the server executes, and discards the replies
+        refuse     closes old connections, and refuses new ones
 
-    `lose_reply` cuts one connection at a chosen reply, which the client then never gets; `cut_after` cuts one
-    after a number of commands.
+    ``mode`` may be set at any time, and is in force when the assignment returns. One thread serves all
+    connections. `lose_reply` cuts one connection just before a chosen reply, and `cut_after` cuts one after a
+    number of commands.
     """
 
     def __init__(self, upstream: str, mode: Mode = "pass") -> None:
@@ -58,9 +59,9 @@ class Proxy:
         self.port: int = self._reserved.getsockname()[1]
         self.accepted = 0
         self.swallowed = 0
-        """Bytes of replies that the mode ``swallow`` threw away."""
+        """The number of reply bytes that the mode ``swallow`` has discarded."""
         self.lost = 0
-        """Replies that `lose_reply` took away."""
+        """The number of replies that `lose_reply` has discarded."""
         self._loses: Callable[[], object] | None = None
         self._commands_left = 0
         self._then: Mode = "pass"
@@ -96,27 +97,28 @@ class Proxy:
         self._wake()
 
     def lose_reply(self, when: Callable[[], object]) -> None:
-        """Cuts the connection at a reply, once: at the first for which ``when()`` is true, in mode ``pass``.
+        """Cuts a connection once, instead of relaying the first reply for which ``when()`` is true.
 
-        It is called after the server has carried out the request and before the client gets the reply.
+        ``when`` is called after the server has executed the request, and before the client gets the reply.
+        This works in the mode ``pass``.
         """
         self._loses = when
 
     def cut_after(self, count: int, then: Mode = "pass") -> None:
-        """Cuts a connection, once: when this many more commands have reached the server.
+        """Cuts a connection once, as soon as ``count`` more commands have reached the server.
 
-        Those that the client sent behind them do not, and it gets none of the replies that are on their way.
-        Afterwards the relay is in the mode ``then``: with ``refuse`` the client cannot send them again.
+        Later commands on that connection are discarded, and so are the replies that are on their way. The
+        relay then enters the mode ``then``. With ``refuse``, the client cannot resend its commands.
         """
         self._commands_left, self._then = count, then
 
     @property
     def has_cut(self) -> bool:
-        """Whether `cut_after` has done so."""
+        """Whether the cut that `cut_after` has requested has happened."""
         return self._commands_left == 0
 
     def _is_last(self) -> bool:
-        """Counts a command; whether `cut_after` wants the connection cut behind it."""
+        """Counts a command, and returns whether `cut_after` wants the connection cut after it."""
         if not self._commands_left:
             return False
         self._commands_left -= 1
@@ -205,7 +207,7 @@ class Proxy:
             self._connections.append(_Connection(client, server, self._selector, self))
 
     def _relay_all(self) -> float | None:
-        """Moves what can be moved now; returns for how long to sleep if nothing happens."""
+        """Relays the available data, and returns how long the loop may sleep; None for no limit."""
         sleep_s: float | None = None
         for connection in list(self._connections):
             try:
@@ -291,7 +293,7 @@ class _Connection:
         self._to_server.clear()
 
     def _cut(self, requests: bytearray) -> bytes:
-        """The whole commands in these requests; ends the connection behind the last that is to pass."""
+        """Returns the complete commands in these bytes, or cuts the connection if `cut_after` is due."""
         self._parser = self._parser or hiredis.Reader()
         self._parser.feed(bytes(requests))
         passed = b""
@@ -302,7 +304,7 @@ class _Connection:
         return passed
 
     def _finish(self, last: bytes) -> None:
-        """Ends the connection once the server has carried these out."""
+        """Sends the last commands, waits until the server has executed them, and ends the connection."""
         self._server.settimeout(5)
         self._server.sendall(last)
         self._server.shutdown(socket.SHUT_WR)

@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 
 
 def server_options(port: int, primary: int = 0) -> list[str]:
-    """For a server on a TCP port; with the port of a primary, for its replica."""
+    """Returns the arguments for a server on a TCP port. With ``primary``, it replicates from that port."""
     words = ["--port", str(port), "--bind", "127.0.0.1", "--appendonly", "no"]
     words += ["--repl-diskless-sync-delay", "0"]
     return [*words, *(["--replicaof", "127.0.0.1", str(primary)] if primary else [])]
@@ -40,7 +40,7 @@ def wait_for_replica(primary_url: str) -> None:
 
 
 def cut_off_replicas(primary_url: str) -> None:
-    """From now on the replicas get nothing. Sentinels and other nodes still reach them."""
+    """Stops the replication from a primary. Sentinels and other nodes can still reach the replicas."""
     with connect(primary_url) as redis:
         redis.execute_command("ACL SETUSER", "default", "-psync", "-sync")
         redis.execute_command("CLIENT KILL", "TYPE", "replica")

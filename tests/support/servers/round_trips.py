@@ -16,17 +16,17 @@ from chronosd.broker.connection.sync_runner import SyncRunner
 
 @dataclass
 class RoundTrip:
-    """One batch of commands. The nodes of a cluster get their parts at once, so these count as one."""
+    """One batch of commands. A batch that is split among the nodes of a cluster still counts as one."""
 
     commands: Sequence[Command[Any]]
     reply_values: int = 0
-    """The strings, numbers and nils in all replies."""
+    """The number of strings, numbers and nils in all replies."""
     reply_bytes: int = 0
 
 
 @dataclass
 class RoundTrips:
-    """Leaves out handshakes, the loading of scripts, and questions to sentinels."""
+    """The recorded round trips, without handshakes, the loading of scripts, and queries to sentinels."""
 
     all: list[RoundTrip] = field(default_factory=list)
 

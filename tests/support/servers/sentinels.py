@@ -19,7 +19,7 @@ from tests.support.waiting import wait_until
 SERVICE = "tasks"
 
 USER = "chronosd"
-"""A user of sentinels with a password, who may ask for the server and nothing else."""
+"""An ACL user on sentinels that have a password. It may only look up the primary and the replicas."""
 
 
 class Sentinels:
@@ -37,12 +37,12 @@ class Sentinels:
             port: EmbeddedServer(directory / f"server{port}", extra_args=server_options(port, of))
             for port, of in ((first, 0), (second, first))
         }
-        """By port."""
+        """The two servers, keyed by port."""
         self._processes: list[subprocess.Popen[bytes]] = []
 
     @property
     def hosts(self) -> str:
-        """The sentinels, as a URL has them."""
+        """The sentinels' addresses, joined by commas as in a URL."""
         return ",".join(f"127.0.0.1:{port}" for port in self.ports)
 
     @property
@@ -51,22 +51,22 @@ class Sentinels:
 
     @property
     def pids(self) -> set[int]:
-        """The process ids of all."""
+        """The process ids of the servers and the sentinels."""
         servers = {server.pid for server in self.servers.values() if server.pid is not None}
         return servers | {process.pid for process in self._processes}
 
     @property
     def primary(self) -> int:
-        """The port of the server that the first sentinel names."""
+        """The port of the current primary, according to the first sentinel."""
         return int(self.ask("GET-MASTER-ADDR-BY-NAME", SERVICE)[1])
 
     def ask(self, *words: object, sentinel: int = 0) -> Any:
-        """What a sentinel answers to SENTINEL ..."""
+        """Sends a ``SENTINEL`` subcommand to one of the sentinels, and returns the reply."""
         with _client(self.ports[sentinel], self._password) as client:
             return client.execute_command("SENTINEL " + str(words[0]), *words[1:])
 
     def begin_failover(self, sentinel: int = 0) -> None:
-        """SENTINEL FAILOVER alone: the old primary goes on accepting writes."""
+        """Sends ``SENTINEL FAILOVER`` without pausing the old primary, which keeps accepting writes."""
 
         def is_accepted() -> bool:
             try:
@@ -77,12 +77,12 @@ class Sentinels:
         wait_until(is_accepted, what="the begin of the failover")
 
     def agree_on(self, port: int) -> bool:
-        """Whether every sentinel names this server."""
+        """Whether every sentinel names the server on this port as the primary."""
         named = (self.ask("GET-MASTER-ADDR-BY-NAME", SERVICE, sentinel=i) for i in range(len(self.ports)))
         return all(int(address[1]) == port for address in named)
 
     def fail_over(self) -> None:
-        """Has the replica promoted without a loss, as the manual says."""
+        """Promotes the replica without losing a write, by the procedure in the manual."""
         before = self.primary
 
         def is_chosen() -> bool:
@@ -106,7 +106,7 @@ class Sentinels:
         return self
 
     def close(self) -> None:
-        """Ends everything."""
+        """Kills the sentinels and the servers."""
         for process in self._processes:
             process.kill()
             process.wait()
@@ -133,7 +133,7 @@ class Sentinels:
             f"sentinel down-after-milliseconds {SERVICE} 1000",
             f"sentinel failover-timeout {SERVICE} 10000",
             f"sentinel myid {port:040x}",
-            # what they would find out within ten seconds
+            # the sentinels would otherwise need up to ten seconds to discover these
             f"sentinel known-replica {SERVICE} 127.0.0.1 {replica}",
             *(
                 f"sentinel known-sentinel {SERVICE} 127.0.0.1 {other} {other:040x}"

@@ -1,4 +1,4 @@
-"""Servers with TLS: their own, or that of a provider's load balancer before them."""
+"""Test servers with TLS: built into the server, or in a proxy like a provider's load balancer."""
 
 from __future__ import annotations
 
@@ -19,12 +19,15 @@ from tests.support.waiting import LONG_S
 
 FILES = DATA / "tls"
 CERTIFICATE, KEY = FILES / "server.pem", FILES / "server.key"
-"""For localhost, signed by itself, valid for a century; only tests trust it."""
+"""A self-signed certificate for localhost, and its key. It is valid for a century; only tests trust it."""
 
 
 @contextlib.contextmanager
 def tls_server(directory: Path) -> Iterator[tuple[EmbeddedServer, str]]:
-    """A server that speaks TLS itself, which the default server cannot, and a URL that trusts it."""
+    """Runs a server with built-in TLS, and yields the server and a URL that trusts its certificate.
+
+    It downloads Valkey, because the default server has no TLS support.
+    """
     (port,) = free_ports(1)
     options = ["--bind", "127.0.0.1", "--tls-port", str(port), "--tls-auth-clients", "no"]
     options += ["--tls-cert-file", str(CERTIFICATE), "--tls-key-file", str(KEY), "--appendonly", "no"]
@@ -34,7 +37,7 @@ def tls_server(directory: Path) -> Iterator[tuple[EmbeddedServer, str]]:
 
 @contextlib.contextmanager
 def proxy_without_server(address: str = "127.0.0.1", port: int = 0) -> Iterator[int]:
-    """The port of a listener that closes every connection."""
+    """Yields the port of a listener that closes every connection, like a proxy whose server is down."""
 
     def close_all() -> None:
         with contextlib.suppress(OSError):
@@ -54,7 +57,7 @@ def proxy_without_server(address: str = "127.0.0.1", port: int = 0) -> Iterator[
 class TlsEnd:
     """Relays TLS connections at ``localhost:port`` to the unix socket of *upstream*.
 
-    With ``for_members`` only those of clients that present `CERTIFICATE`.
+    With ``for_members``, it accepts only clients that present `CERTIFICATE`.
     """
 
     def __init__(self, upstream: str, *, for_members: bool = False) -> None:

@@ -1,7 +1,8 @@
-"""Moves the wall clock of a process and of all it forks: put this directory first on PYTHONPATH.
+"""Shifts the wall clock of a process and of its forks. Put this directory first on PYTHONPATH.
 
-$CHRONOSD_TEST_CLOCK names a file of eight bytes, a double: the seconds by which the clock is ahead. It may be
-written while the process runs: the clock steps. What only C code looks at (time zones, file times) stays.
+$CHRONOSD_TEST_CLOCK names a file with one eight-byte double: the seconds by which the clock is ahead. Writing
+the file while the process runs makes the clock jump. Times that only C code reads, such as file times, are
+not shifted.
 """
 
 import mmap
