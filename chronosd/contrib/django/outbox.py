@@ -55,13 +55,19 @@ def check_tables(
         return []  # it is about to create the table
     return [
         Warning(
-            f"The database {alias!r} has no table {TABLE}, so enqueue_on_commit will fail.",
+            f"The database {alias!r} has no table {TABLE}, so {_effect_of_missing_table(alias)}.",
             hint=f"Run manage.py migrate{'' if alias == DEFAULT_DB_ALIAS else f' --database {alias}'}",
             id="chronosd.W001",
         )
         for alias in (_aliases() if databases is None else databases)
         if _lacks_table(alias)
     ]
+
+
+def _effect_of_missing_table(alias: str) -> str:
+    if alias == DEFAULT_DB_ALIAS:
+        return "enqueue_on_commit will fail"
+    return "a crash after a commit can lose a task of enqueue_on_commit"
 
 
 def _lacks_table(alias: str) -> bool:

@@ -31,6 +31,13 @@ for using in ("default", "archive"):
 """
 
 
+def test_the_check_names_the_effect_of_a_missing_table_in_each_database(python: Callable[..., str]) -> None:
+    python("-m", "django", "migrate", "-v0", "contenttypes", "--database", "archive")
+    warnings = python("-m", "django", "check")
+    assert "'default' has no table chronosd_outbox, so enqueue_on_commit will fail" in warnings
+    assert "'archive' has no table chronosd_outbox, so a crash after a commit can lose" in warnings
+
+
 def test_twenty_rows_saved_without_redis_have_their_tasks_when_it_is_back(
     python: Callable[..., str],
     daemon: Callable[..., Daemon],
