@@ -43,7 +43,7 @@ from chronosd.web.console.attention import Item, items
 from chronosd.web.console.dead_letters import DeadLetterGroup
 from chronosd.web.console.history import count_over_time, draw
 from chronosd.web.console.one_task import _without_error
-from chronosd.web.console.schedules import in_words
+from chronosd.web.console.schedules import _next_day, in_words
 from chronosd.web.console.sources import Recent
 
 NOON = datetime(2026, 6, 17, 12, 0).timestamp()  # a Wednesday, by this host's clock
@@ -147,6 +147,21 @@ def test_a_stack_does_not_repeat_the_error_above_it() -> None:
 )
 def test_usual_times_of_schedules_are_put_into_words(spec: str, words: str) -> None:
     assert in_words(spec) == words
+
+
+@pytest.mark.parametrize(
+    ("spec", "quarters"),
+    [
+        ("0 9 * * *", [36]),
+        ("* 9-10 * * *", range(36, 44)),
+        ("* * * * *", range(96)),
+        ("@every 10s", range(96)),
+    ],
+)
+def test_the_chart_of_a_schedule_has_bars_only_where_it_fires(spec, quarters) -> None:
+    midnight = 20_000 * 86_400
+    bars = _next_day(spec, "", midnight + 10, midnight // 900)
+    assert [int(index) for index in re.findall(r"M(\d+) ", bars.path)] == list(quarters)
 
 
 # -- what needs attention ---------------------------------------------------------------------------------
