@@ -35,7 +35,7 @@ class Rates:
         self._samples: deque[tuple[float, dict[Series, int]]] = deque()
 
     def take(self, document: Mapping[str, Any]) -> None:
-        """Adds a sample of the shared status's counters, unless the last one is under `_MIN_S` older."""
+        """Adds a sample of the shared status's counters, if `_MIN_S` has passed since the last sample."""
         at = float(document["at"])
         if self._samples and at - self._samples[-1][0] < _MIN_S:
             return

@@ -60,10 +60,10 @@ def run(config_file: Path, words: Sequence[str], folders: Sequence[Path], *, in_
 
 
 class _Report:
-    """Prints the watcher's messages, in the style of the daemon's log.
+    """Prints the watcher's messages.
 
-    If the log has the brief terminal format, the name of an edited file is passed to the daemon, which prints
-    it.
+    If the daemon's log has the brief terminal format, the messages have that format too, and the daemon
+    prints the name of an edited file.
     """
 
     def __init__(self, config_file: Path, cleanup: contextlib.ExitStack) -> None:

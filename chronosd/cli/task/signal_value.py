@@ -45,9 +45,10 @@ JSON objects, quoted strings and words such as "rejected" do not match.
 
 
 def signal_value(argument: str | None) -> Any:
-    """Returns the decoded value for the command's JSON argument, which may be "-" for stdin, or None.
+    """Returns the decoded value of the signal.
 
-    Raises InvalidTask if the value is not JSON, or if it is unclear whether stdin holds the value.
+    ``argument`` is JSON, "-" for stdin, or None if it was omitted. Raises InvalidTask if the value is not
+    JSON, or if it is unclear whether stdin holds the value.
     """
     if argument is None:
         return _omitted()

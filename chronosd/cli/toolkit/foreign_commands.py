@@ -45,7 +45,6 @@ class TaskCommands(Group):
 
     def describe_unknown(self, ctx: click.Context, name: str) -> str:
         if name == "retry":
-            # Suggest no full command line: -c and --redis are not parsed yet, so it could address the wrong
-            # server.
+            # No full command line: -c and --redis are not parsed yet, so it could address the wrong server.
             return "no such command 'retry'; use 'run' to run one task again, or 'run-all' for many"
         return super().describe_unknown(ctx, name)

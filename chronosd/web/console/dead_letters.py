@@ -174,7 +174,7 @@ def _key(shape: str, alike: Counter[str]) -> str:
 
 
 def _most(counts: Iterable[tuple[str, int]]) -> tuple[tuple[str, int], ...]:
-    """Names the count of the empty word "others", and moves it to the end of the (word, count) pairs."""
+    """Replaces the empty word in (word, count) pairs with "others", and moves that pair to the end."""
     return tuple(
         sorted(((word or "others", count) for word, count in counts), key=lambda pair: pair[0] == "others")
     )

@@ -90,7 +90,7 @@ class Part:
 
     at: float
     minutes: float
-    """The number of minutes during which daemons have counted, by which rates are divided."""
+    """The number of minutes during which daemons have counted. Counts are divided by it to get rates."""
     total: HistoryPoint
     points: Sequence[HistoryPoint]
 
@@ -153,7 +153,8 @@ def charts(live: LiveHistory, now: float) -> list[Chart]:
 def of_kind(live: LiveHistory, kind: str, now: float) -> list[Chart]:
     """Returns a kind's charts of attempts, failed attempts and run time; [] if it has no attempts.
 
-    Each chart's headline is its mean over the whole period.
+    Each chart's headline is its mean over the whole period. In the first minutes, the two charts of attempts
+    may show totals instead.
     """
     whole = _part(live, live.points, least_s=1.0)
     total = whole.of_kind(kind)
