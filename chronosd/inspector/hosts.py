@@ -25,7 +25,7 @@ _CONFIRM_S = 1.0
 _MIN_TIMEOUT_S = 2 * READ_EVERY_S
 _POLL_S = 0.1
 _FIRST_STATE_POLLS = 20
-"""How often the state of a starting daemon is polled before the daemon counts as too old for orders.
+"""How many times a starting daemon's state is polled before the daemon counts as too old for orders.
 
 A daemon writes its state one round trip after its announcement, and until then looks like an old version.
 """

@@ -79,7 +79,7 @@ _MAX_REASONS = 50
 """The most reasons of one kind in one queue; further errors are counted together."""
 
 _MAX_DIFFERENT = 20
-"""The most distinct words that are counted at one position of an error; the rest share one count."""
+"""How many distinct words are counted at one position of an error; the rest share one count."""
 SAMPLES = 5
 _MAX_ARGS = 200
 

@@ -33,7 +33,7 @@ Status = Literal["done", "waiting", "failed", "stopping", "cancelled", "open"]
 _MARKS: Final[Mapping[bytes, EntryType]] = {RACE_MARK: "race", CHILD_MARK: "subtask", SIGNAL_MARK: "signal"}
 
 _MAX_ENTRIES: Final = 500
-"""The most finished calls that are listed; the same limit applies to the unfinished calls."""
+"""How many finished calls are listed at most; the same limit applies to the unfinished calls."""
 _MAX_CHILDREN: Final = 30
 """The most children whose state is read, which takes a few round trips each.
 
@@ -56,7 +56,7 @@ class Child:
     """The `shown_state` of the workflow's only task, or else the workflow's state; empty if not read."""
     kinds: str = ""
     progress: str = ""
-    """Such as ``2 of 3 tasks succeeded``; empty for a single task."""
+    """A phrase such as ``2 of 3 tasks succeeded``; empty for a single task."""
     task: WorkflowPart | None = None
     """The workflow's only task, if it has just one and that is stored."""
 

@@ -4,17 +4,17 @@ An alert needs no queue and no worker. At each interval, every daemon forks a pr
 stores the problems that only its own host can see. One daemon, the *sender*, holds a lease. Its pass also
 examines Redis, compares all problems with the *ledger* of those that were reported, and sends the difference.
 
-While Redis is away, the daemon that was the sender keeps a ledger in memory for that one problem. It may have
-died with the server, so another daemon, the *backup sender*, reports an outage that lasts long. A pass that
-fails for another reason is reported likewise. Its daemon also publishes the failure, which voids its lease.
+While Redis is unreachable, the last sender reports the outage from a ledger in its memory. That daemon may
+have died with the server, so another one, the *backup sender*, also reports a long outage. A pass that fails
+for another reason is reported likewise. Its daemon also publishes the failure, which voids its lease.
 
 ::
 
-    watch            one pass
+    watch            runs one pass
     selection        chooses the findings that are worth a message, and strips them of the application's text
-    ledger           decides which problems have begun, grown or ended, and which URLs have yet to be told
+    ledger           decides which problems have begun, grown or ended, and when each URL gets a message
     store            the hash in Redis that the daemons share
-    message          words a message
+    message          composes the text of a message
     delivery         hands a message to the Apprise process, for each URL
     apprise_process  sends with Apprise, in an interpreter that no tracer reaches
 """

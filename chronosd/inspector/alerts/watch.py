@@ -52,10 +52,10 @@ class _Memory:
     role: Literal["sender", "backup", "other"] = "sender"
     """The daemon's role in its last pass that reached Redis.
 
-    Until then it acts as the sender, because a duplicate message is better than none.
+    Before the first such pass it acts as the sender, because a duplicate message is better than none.
     """
     outage_since: float | None = None
-    """Since when its passes have been failing, for any reason."""
+    """Since when the daemon's passes have been failing, for any reason."""
     outage: Ledger = field(default_factory=Ledger)
     """The ledger of what this daemon has reported about its failing passes."""
     general: Ledger = field(default_factory=Ledger)

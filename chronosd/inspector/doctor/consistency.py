@@ -154,7 +154,7 @@ def _facts(task_id: bytes, row: Sequence[Any]) -> Facts:
 
 
 def misplaced(queue: QueueKeys, facts: Facts) -> list[Finding]:
-    """Returns the findings about a task's location; none if it has one that agrees with its state."""
+    """Returns the findings about a task's location; none if it has exactly one, matching its state."""
     return [replace(finding, queue=queue.name, task_id=facts.name) for finding in _misplaced(queue, facts)]
 
 
@@ -229,8 +229,7 @@ def _in_several(queue: QueueKeys, facts: Facts) -> Finding:
     where += [f"the stream as {entry.id} ({entry.kind})" for entry in facts.live_entries]
     waiting = [entry.id for entry in facts.entries if entry.kind == "waiting"]
     is_running = any(entry.kind in ("pending", "deleted") for entry in facts.entries)
-    # The remedy keeps one location: a running entry, else a waiting entry, else the set that the task's state
-    # names.
+    # The remedy keeps a running entry, else a waiting entry, else the set that the task's state names.
     if is_running or waiting:
         keep, surplus_sets = State.ACTIVE if is_running else State.PENDING, facts.sets
     else:
@@ -379,8 +378,7 @@ class ConsistencyCheck:
                 return  # no stream or no group, which the checks of the queue report
             there = yield [redis_command("XRANGE", queue.stream, row[0], row[0]) for row in page]
             gone = [row[0] for row, found in zip(page, there, strict=True) if found == []]
-            # An entry may just have been acknowledged and deleted. It is lost only if it is still pending
-            # now.
+            # An entry may just have been acknowledged and deleted. It is lost only if it is still pending.
             for rows in (yield [redis_command("XPENDING", queue.stream, GROUP, e, e, 1) for e in gone]):
                 if isinstance(rows, list) and rows:
                     entry, owner = text(rows[0][0]), text(rows[0][1])

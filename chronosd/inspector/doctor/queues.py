@@ -143,8 +143,7 @@ def _stream(queue: QueueKeys, is_paused: bool, expected: Expected) -> Operation[
         for consumer in consumers
         if not consumer["pending"] and consumer["idle"] > _GONE_S * 1000
     ]
-    # a running daemon deletes the consumers of its dead workers itself, and a draining worker may run for
-    # hours
+    # a running daemon deletes its dead workers' consumers itself, and a draining worker may run for hours
     gone = [name for name in silent if name.rpartition("-")[0] not in expected.daemons]
     if gone and not is_paused:  # workers do not ask a paused queue for tasks
         commands = [redis_cli("XGROUP", "DELCONSUMER", queue.stream, GROUP, name) for name in gone]
@@ -443,8 +442,7 @@ def check_follow_ups(queue: QueueKeys) -> Operation[list[Finding]]:
     late = [follow_up for follow_up in page.new if _age_s(follow_up, now) > _FOLLOW_UP_LATE_S]
     if not late:
         return []
-    # After a daemon has stopped, the oldest records are delivered but not deleted, so the newest late one is
-    # checked too.
+    # A stopped daemon leaves its oldest records delivered but undeleted, so check the newest late one too.
     newest: Any = yield from send(
         redis_command("XREVRANGE", queue.follow_ups, int((now - _FOLLOW_UP_LATE_S) * 1000), "-", "COUNT", 1)
     )

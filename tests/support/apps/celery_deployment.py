@@ -108,8 +108,7 @@ class Deployment(CeleryProject):
 
     def write_program(self, program: str) -> None:
         (self.directory / "shop.py").write_text(_PRELUDE + textwrap.dedent(program))
-        # Python would reuse the cached bytecode if the new program has the same size and second of
-        # modification
+        # Python reuses cached bytecode if the new program has the same size and mtime in seconds
         for cached in self.directory.glob("__pycache__/shop.*"):
             cached.unlink(missing_ok=True)
 

@@ -79,6 +79,6 @@ def run_suite() -> None:
     runner.teardown_databases(databases)
     failed = {}
     for test, problem in result.failures + result.errors:
-        case = getattr(test, "test_case", test)  # a subtest has its test there
+        case = getattr(test, "test_case", test)  # a subtest refers to its test case
         failed[case.id().removeprefix("tasks.")] = problem
     print(json.dumps({"run": result.testsRun, "failed": failed}))

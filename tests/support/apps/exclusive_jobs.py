@@ -14,7 +14,7 @@ def note(what, task_id):
 
 
 def run_alone(task_id, until="", lock=""):
-    """Runs until the file ``until`` exists, and notes "overlap" in the ledger if the lock is taken.
+    """Runs until the file ``until`` exists, and notes "overlap" if another run holds the lock.
 
     The lock is the task's own, unless ``lock`` names one that several tasks share.
     """

@@ -1,24 +1,24 @@
 """``python -m tests.support.daemons.dummy -c FILE``: a real supervisor over workers that run no tasks.
 
-What a dummy does is said in ``$DUMMY`` (words separated by spaces, read anew in every child), or in the file
-``dummy`` beside the configuration if there is one, so that a test can change it while the supervisor runs:
+A dummy worker's *plan* is a list of words, separated by spaces, that each child reads anew from ``$DUMMY``.
+A file ``dummy`` beside the configuration overrides it, so that a test can change it while the daemon runs:
 
 =============  ============================================================================
 ``ok``         ready at once, drains when told to (the default)
 ``exit=N``     ends with N before it is ready
 ``fail=N``     says that it could not load, and ends with N
 ``hang``       never becomes ready
-``brief``      ready, and dies right after it was let through the gate
+``brief``      ready, and dies right after the supervisor's order ``go``
 ``deaf``       neither drains nor heeds SIGTERM
 ``orphan``     leaves an orphan behind that ends with 4 a little later
 ``child``      has a child process of its own, which stays in its session
 ``slow=S``     sleeps S seconds right after the fork, before anything else
 ``running``    puts one running task on its board, ``overdue`` one that is past its deadline
-``stalled``    does not beat
+``stalled``    does not update its event loop's heartbeat
 ``once``       all of this is for the first child alone, ``later`` for all but the first
 =============  ============================================================================
 
-Each appends one JSON line to ``children.jsonl`` beside the configuration: what it found itself to be.
+Each worker appends its `findings` as one JSON line to ``children.jsonl`` beside the configuration.
 """
 
 from __future__ import annotations
