@@ -533,6 +533,16 @@ def test_the_daemon_is_scaled_restarted_and_told_to_fetch_nothing(tab: Tab, shop
     assert not shop.ask("status")["quiet"]
 
 
+def test_a_daemon_whose_workers_must_not_overlap_is_restarted(daemon, tab: Tab) -> None:
+    alone = daemon(workers=1, overlap_workers=False, http={"listen": "127.0.0.1:0", "console": True}).start()
+    pids = alone.wait_workers(1)
+    page = tab()
+    log_in(page, alone, "active")
+    press(page, "Restart")
+    says(page, "All workers are being replaced.")
+    alone.wait_workers(1, without=pids)
+
+
 @pytest.mark.slow
 def test_a_key_is_limited_resumed_and_paused(
     tab: Tab, shop: Daemon, client: Client, inspector: Inspector
