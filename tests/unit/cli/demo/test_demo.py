@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from chronosd.cli.demo import console_workload
-from chronosd.cli.demo.plan import KilledWorker, Ledger
+from chronosd.cli.demo.plan import Batch, KilledWorker, Ledger
+from chronosd.cli.demo.run import _outcome
 from chronosd.cli.demo.view import BatchOutcomes, summary
 
 UNTIL_EMPTY = "import os, sys, time\nwhile os.path.getsize(sys.argv[1]): time.sleep(0.01)"
@@ -36,3 +37,12 @@ def test_the_summary_has_singulars_and_whole_errors(
     text = capsys.readouterr().out
     assert re.findall(r"\b1 (attempts?|tasks?)\b", text) == ["attempt", "task", "task", "task"]
     assert error in text
+
+
+def test_a_task_to_be_discarded_is_lost_if_it_never_started(tmp_path: Path) -> None:
+    (tmp_path / "ledger").write_text("start 7 1 100 ran\nfail 7 1 200 ran\n")
+    ledger = Ledger(tmp_path / "ledger")
+    ledger.read()
+    batch = Batch("fail", "flaky:fetch", 1.0, "discarded", lambda _: {}, ids=["ran", "missing"])
+    outcomes = _outcome(batch, ledger, {})
+    assert (outcomes.discarded, outcomes.lost) == (1, 1)
