@@ -77,6 +77,9 @@ def _is_superseded(request: Request, notice: Task[Any]) -> bool:
 
 
 def _close_django_connections() -> None:
-    """Closes Django's old and broken database connections, which Celery does only around its own tasks."""
+    """Closes Django's old and broken database connections, which Celery does only around its own tasks.
+
+    A dropped connection would otherwise stay in use.
+    """
     if (db := sys.modules.get("django.db")) and os.environ.get("DJANGO_SETTINGS_MODULE"):
         db.close_old_connections()

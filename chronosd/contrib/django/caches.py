@@ -39,7 +39,7 @@ def cache_warnings(config: Config) -> Iterator[str]:
 
 
 def _database_of(cache: Mapping[str, Any]) -> _Database | None:
-    """Returns the Redis database to which a cache writes; None for Django's other built-in backends.
+    """Returns the Redis database to which a cache writes; None for a built-in backend other than Redis.
 
     A third-party backend is judged by its URL. The call raises if that is not a Redis URL.
     """

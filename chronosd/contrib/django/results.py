@@ -48,9 +48,8 @@ class Call:
 def make_result(task: Task, task_id: str, status: str, call: Call, **facts: Any) -> TaskResult:
     """Builds a ``TaskResult``.
 
-    ``facts`` are its other fields, such as ``started_at``, which default to empty.
-
-    Raises TypeError if the arguments cannot be converted to JSON.
+    ``facts`` are its other fields, such as ``started_at``, which default to empty. Raises TypeError if the
+    arguments cannot be converted to JSON.
     """
     empty: dict[str, Any] = {
         "enqueued_at": django_time(call.sent_at),

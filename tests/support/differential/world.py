@@ -67,7 +67,10 @@ def answer(signal: str) -> str:
 
 
 def answers(signal: str) -> list[str]:
-    """Returns all values to send for a signal, in order: three if its name has "queued", else one."""
+    """Returns all values to send for a signal, in order: three if its name has "queued", else one.
+
+    Several values must be sent with ``append``.
+    """
     return [f"{signal} 1", f"{signal} 2"] * ("queued" in signal) + [answer(signal)]
 
 
@@ -145,7 +148,7 @@ class World:
         return [self.act(name), "x" * _LARGE]
 
     async def work(self, name: str, fails: bool) -> str:
-        """The function of a child task, which raises ValueError in its first call if ``fails`` is set."""
+        """The function of a child task, which raises ValueError if ``fails`` is set."""
         return await self.act_async(name, int(fails), ValueError)
 
     async def io(self) -> None:

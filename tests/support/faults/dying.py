@@ -13,7 +13,7 @@ class DeadError(Exception):
 
 
 class DyingCells:
-    """Wraps a board's cells. It allows ``stores`` stores, and calls ``die`` before each further one."""
+    """Wraps a board's cells. It allows ``stores`` stores, and calls ``die`` before the next one."""
 
     def __init__(self, cells: memoryview[int], stores: int, die: Callable[[], object]) -> None:
         self._cells = cells

@@ -87,7 +87,7 @@ class Garbage:
         self.unnamed += choice >= 2
         return odd[choice]
 
-    # -- what is sound ------------------------------------------------------------------------------
+    # -- valid messages -----------------------------------------------------------------------------
 
     def _sound(self, task_id: str) -> dict[str, Any]:
         chance = self._random
@@ -136,7 +136,7 @@ class Garbage:
     def _callback(self) -> dict[str, Any]:
         return {"group_results": ["MQ==", None, "e30="], "prev_result": "MQ=="}
 
-    # -- how it is changed --------------------------------------------------------------------------
+    # -- mutations ----------------------------------------------------------------------------------
 
     def _change_value(self, fields: dict[str, Any]) -> None:
         """Picks a random nested value, and replaces, removes, renames or duplicates it."""

@@ -100,7 +100,7 @@ def tab(chromium: Browser) -> Iterator[Tab]:
 
 
 def expect(what: Any) -> Any:
-    """Calls playwright's ``expect``.
+    """Calls playwright's ``expect``, whose assertions wait for their condition.
 
     The import is late, so that tests can be collected without playwright.
     """

@@ -14,7 +14,7 @@ from chronosd.cli.commands import chronosd
 from tests.support.daemons.daemon import ROOT
 
 SERVER = '"redis://localhost:6379/0"'
-"""How the examples name their server."""
+"""The Redis URL in the examples, as a Python literal."""
 
 _FILES = [ROOT / "README.md", *sorted((ROOT / "chronosd" / "docs").glob("*.md"))]
 DOCUMENTS = {file.stem: file.read_text() for file in _FILES}

@@ -1,4 +1,4 @@
-"""Schedules for tests, and what Redis has of them."""
+"""Builds and fires schedules for tests, and reads their state in Redis."""
 
 from __future__ import annotations
 

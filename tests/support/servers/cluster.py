@@ -122,7 +122,7 @@ class Cluster:
         self.close()
 
     def primary_of(self, key: str) -> Node:
-        """The node that has a key, or a queue by its name, if no slot was moved."""
+        """Returns the primary that holds a key or a named queue, assuming that no slot was moved."""
         return self.primaries[_slot(key) * PRIMARIES // SLOTS]
 
     def queue_on(self, node: Node, index: int = 0) -> str:

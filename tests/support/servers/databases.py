@@ -69,7 +69,10 @@ def database(kind: str) -> Iterator[Database]:
 
 
 def _prepare(kind: str, folder: str, user: str | None) -> Sequence[str]:
-    """Creates a server's files, and returns the command that starts it, without durable writes."""
+    """Creates a server's files, and returns the command that starts it.
+
+    Writes are not durable, because no test simulates a power failure.
+    """
     data = f"{folder}/data"
     if kind == "postgresql":
         programs = next(iter(Path("/usr/lib/postgresql").glob("*/bin")), None)
@@ -86,7 +89,7 @@ def _prepare(kind: str, folder: str, user: str | None) -> Sequence[str]:
         folder,
         user,
     )
-    os.mkdir(f"{data}/shop")  # a database, to MariaDB
+    os.mkdir(f"{data}/shop")  # MariaDB treats the directory as a database
     if user is not None:
         shutil.chown(f"{data}/shop", user)
     options = (

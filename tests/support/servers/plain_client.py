@@ -1,4 +1,4 @@
-"""redis-py's own client, with which tests look at their servers."""
+"""redis-py's own client, with which tests inspect their servers."""
 
 from pathlib import Path
 from typing import Any

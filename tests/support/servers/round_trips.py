@@ -16,7 +16,7 @@ from chronosd.broker.connection.sync_runner import SyncRunner
 
 @dataclass
 class RoundTrip:
-    """One batch of commands. A batch that is split among the nodes of a cluster still counts as one."""
+    """One batch of commands. The nodes of a cluster get their parts at once, so those count as one trip."""
 
     commands: Sequence[Command[Any]]
     reply_values: int = 0

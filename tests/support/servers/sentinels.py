@@ -26,7 +26,7 @@ class Sentinels:
     """Two servers, and the sentinels that promote one when the other is silent for a second.
 
     Args:
-        directory: for the files of all.
+        directory: for the files of the servers and sentinels.
         password: of the sentinels; the servers have none.
     """
 
