@@ -54,12 +54,13 @@ def note_run(request: Request) -> None:
 
 
 def seconds_to_wait(request: Request, client: Client) -> float:
-    """Returns how long a chord member must wait until a dead worker's claim on the callback expires, or 0.
+    """Returns the seconds until a dead worker's lock on a chord's callback expires, or 0 for no wait.
 
-    In Celery 5.7, the last member claims the callback for some seconds before it sends it. An attempt that
-    finds the claim sends nothing, and no other member is left to send the callback. The result is also 0 if
-    the callback may have been sent, because the member would send it again after the wait.
+    In Celery 5.7, a chord's last member takes this lock before it sends the callback. The result is 0 if
+    there is no lock, or if the callback may already have been sent.
     """
+    # An attempt that finds the lock sends nothing, and no other member is left to send the callback, so the
+    # attempt must wait. But if the callback was sent, an attempt that waited would send it again.
     backend = request.task.backend
     if not (request.chord and request.group and isinstance(backend, RedisBackend)):
         return 0.0

@@ -25,13 +25,13 @@ _log = log.get_logger("chronosd.worker")
 
 
 class EarlyConnections:
-    """The connections that a block of code has left open in a template."""
+    """The connections that receivers of ``worker_ready`` have opened in a template, before the fork."""
 
     def __init__(self) -> None:
         self.has_threads = False
-        """Whether the block has also started threads.
+        """Whether receivers of ``worker_ready`` have started threads before the fork.
 
-        They stay in the template, and may use the connections.
+        The threads stay in the template, and may use the connections.
         """
         self._sockets: dict[int, str] = {}
         """Each connection's socket, such as ``socket:[1234]``, keyed by its file descriptor."""
@@ -85,7 +85,7 @@ class EarlyConnections:
                 os.dup2(ours.fileno(), fd, inheritable=False)
 
     def _descriptors(self) -> list[int]:
-        """Returns the file descriptors of the noted connections that are still open."""
+        """Returns the file descriptors of the connections from ``worker_ready`` that are still open."""
         return list(dict(self._sockets.items() & Resources().descriptors.items())) if self._sockets else []
 
 

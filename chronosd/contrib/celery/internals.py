@@ -7,8 +7,8 @@ adapter uses no private name of billiard.
 
 The mode ``greenlets`` also uses private names of the standard library.
 
-These private formats are not checked: the tracer's result, the revoke message, and the key of a chord's claim
-(``.c``).
+These private formats are not checked: the tracer's result, the revoke message, and the key that locks a
+chord's callback (``.c``).
 """
 
 from __future__ import annotations

@@ -60,9 +60,10 @@ def _watch_events(request: Request) -> list[str]:
 
 
 def _note_logged() -> None:
-    """Records that Celery's logger has reported the error to Sentry, unless that logger is disabled.
+    """Sets `is_logged`, so that the worker does not report the task's failure to Sentry a second time.
 
-    ``disable_existing_loggers`` can disable it.
+    The flag is False if Celery's logger is disabled, as by ``disable_existing_loggers``, and so has reported
+    nothing.
     """
     is_logged.set(not request_module.logger.disabled)
 
@@ -96,9 +97,10 @@ def report_termination(request: Request) -> BaseException:
 def report_stop(request: Request, client: Client, stop: Stop, detail: str) -> BaseException | None:
     """Reports to Celery that an earlier run of the task was stopped. Returns the error, if the task fails.
 
-    Unless a stop of the daemon cut the run off, a success in the result backend is ignored, as in Celery.
-    That success may belong to an earlier call with the same id.
+    For `Stop.CUT_OFF`, nothing is reported if the result backend has a success for the task.
     """
+    # The other cases ignore a stored success, as Celery does, because it may belong to an earlier call with
+    # the same id.
     if stop is Stop.CUT_OFF:
         return report_loss(request, client, WorkerLostError(_CUT_OFF))
     if stop is Stop.TERMINATED:

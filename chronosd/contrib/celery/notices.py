@@ -23,7 +23,7 @@ from chronosd.worker.execution.run import AdaptedRun
 from chronosd.worker.steps import run_of
 
 _ANY_TASK = "celery.accumulate"
-"""The built-in Celery task that is used for a notice whose task the application does not define."""
+"""The built-in Celery task that stands in for a revoked task which the application does not define."""
 
 _FULL = "when used memory > 'maxmemory'"
 """Text in the error of a full Redis or Valkey. The exception's type differs between their clients."""
@@ -32,10 +32,11 @@ _log = log.get_logger("chronosd.worker")
 
 
 def run(worker: WorkerContext, app: Celery, task: Task[Any]) -> Reported:
-    """Handles a notice: reports to Celery that the task which it describes was revoked.
+    """Reports to Celery that a cancelled or deleted task was revoked.
 
-    If the result backend fails, the notice is retried like a native task. If the backend is full, the notice
-    is dropped instead, because the notices themselves may be what fills the server.
+    ``task`` is a *notice*: an internal task that a daemon enqueues with the cancelled or deleted task's
+    message. If the result backend fails, the notice is retried like a native task. If the backend is full,
+    the notice is dropped, because notices may be what fills the server.
     """
     adapted = run_of(task).adapted = AdaptedRun(is_only=False)
     try:
@@ -70,7 +71,10 @@ def _report(worker: WorkerContext, app: Celery, task: Task[Any], message: Messag
 
 
 def _is_superseded(request: Request, notice: Task[Any]) -> bool:
-    """Whether the Celery id is in use again or has a final result, which the notice must not overwrite."""
+    """Whether a revoked task's Celery id is in use again, or already has a success or a failure.
+
+    The state REVOKED must not be stored then.
+    """
     found = (notice.client.status(task_id, notice.queue).state for task_id in task_ids(str(request.id))[:1])
     is_queued = any(state not in (None, *FINAL_SETS) for state in found)
     return is_queued or state_of(request) in (states.SUCCESS, states.FAILURE)

@@ -14,7 +14,10 @@ from celery.app import trace
 
 
 def install() -> None:
-    """Installs the signal receiver and the log filter that hide the arguments. Each worker calls this."""
+    """Makes log records and retries show a task's ``argsrepr`` and ``kwargsrepr``, not its real arguments.
+
+    Each worker calls this.
+    """
     signals.before_task_publish.connect(_copy_to_retry)
     trace.logger.addFilter(_replace_in_record)
 

@@ -1,8 +1,9 @@
 """Makes Celery's retry the next attempt of the same task.
 
 The retry is enqueued like any message, so it is safe once ``retry`` has returned, even if the worker is then
-killed. The script that ends the attempt merges the retry into the attempt's task: see lua/retry.lua. Without
-that merge, the retry runs as a task of its own, at most `HOLD_S` late.
+killed. The script that ends the attempt then *merges* the two: it deletes the enqueued retry, and schedules
+the attempt's own task with the retry's message (lua/retry.lua). Without that merge, the retry runs as a task
+of its own, at most `HOLD_S` late.
 
 The retry remains a separate task if it goes to another queue. It also does so if the attempt fails after
 sending it, or continues for more than `HOLD_S`.
@@ -27,7 +28,11 @@ from chronosd.handlers.outcome import QueuedRetry, Reported, describe, safe_str,
 from chronosd.values.payload import encode_json
 
 HOLD_S = 5.0
-"""The minimum delay of a retry until it is merged. Without a delay, another worker could take it first."""
+"""The minimum delay with which Celery's retry is enqueued, at first as a separate task.
+
+When the current attempt ends, the retry becomes the same task's next attempt. The delay keeps other workers
+from starting the retry before then.
+"""
 
 
 @dataclass(slots=True)
@@ -41,7 +46,10 @@ class RetryWatch:
     handled: BaseException | None = None
     """The exception that the task was handling when it sent the retry, if any."""
     queued: QueuedRetry | None = None
-    """The retry to merge into the task; None if none was sent, or if it went to another queue."""
+    """The enqueued retry that will become the task's next attempt.
+
+    It is None if no retry was sent, or if the retry went to another queue.
+    """
 
     def is_retry(self, headers: Mapping[str, Any]) -> bool:
         """Whether a message with these headers is a retry of the attempt's message."""
@@ -58,9 +66,10 @@ class RetryWatch:
             self.has_retried, self.handled = True, sys.exception()
 
     def note_queued(self, task_id: str, payload: Mapping[str, Any], options: Mapping[str, Any]) -> None:
-        """Remembers the enqueued retry for the merge. Call this for the message that `can_merge` accepts.
+        """Records an enqueued retry, so that it can become the next attempt of the running task.
 
-        ``options`` are the retry's original options, without the delay that `held` adds.
+        Call this only if `can_merge` accepts the message. ``options`` must have the due time that Celery
+        asked for, without the minimum delay `HOLD_S`.
         """
         self.queued = QueuedRetry(task_id, encode_json(payload, "args"), _due_at(options))
 

@@ -66,11 +66,12 @@ class TracedTask:
             raise Interrupted(Cancelled.LOST.value)
 
     def _claim_end(self) -> bool:
-        """Claims the right to store the task's outcome, and returns False if the task was reported as lost.
+        """Reserves in Redis the right to store the task's outcome; False if the task was reported as lost.
 
-        Returns True if Redis does not answer. Only a task in a workflow first waits for Redis, because its
-        next message would have to wait anyway.
+        Returns True if Redis does not answer.
         """
+        # A task in a workflow waits out an outage of Redis here, because it would have to wait anyway to send
+        # the workflow's next task.
         task, is_followed = self.task, any((self.request.message.payload[2] or {}).values())
         core = (outages.sending_client() if is_followed else task.client).core
         claim = adapted.claim_end(core.namespace.queue(task.queue), task.id, self.run.entry)
@@ -88,7 +89,10 @@ traced: dict[int, TracedTask] = {}
 
 
 def guarded_tracer(task: Any, build: Callable[[], Any]) -> Any:
-    """Builds a task's tracer with ``build``, so that it calls the task's function through the guard."""
+    """Builds Celery's tracer for a task with ``build``, so that it stores no outcome of a stopped task.
+
+    The tracer calls a wrapper of the task's function, which raises Interrupted if the task was stopped.
+    """
     # The tracer either calls the task's custom `__call__`, or keeps a reference to `run`.
     build()  # Sentry wraps one of them the first time
     if trace.task_has_custom(task, "__call__"):
@@ -146,10 +150,10 @@ def _is_deferred(function: Callable[..., Any]) -> bool:
 
 
 def check_message(headers: Mapping[str, Any], **_: Any) -> None:
-    """Receives ``before_task_publish``, and keeps a stopped task from sending a message with its own id.
+    """Raises Interrupted if a task keeps running after its interruption, and retries or replaces itself.
 
-    Such a task may still send other tasks, for example to clean up. `TracedTask.check` decides whether it may
-    retry.
+    This is a receiver of ``before_task_publish``. The task may still send other tasks, for example to clean
+    up. It may also retry after a time limit or a drain: see `TracedTask.check`.
     """
     if own := traced.get(threading.get_ident()):
         own.has_sent = True

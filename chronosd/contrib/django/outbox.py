@@ -46,11 +46,14 @@ def _connect(alias: str) -> Any:
 def check_tables(
     app_configs: object = None, databases: Iterable[str] | None = None, **_: object
 ) -> list[Warning]:
-    """A Django system check that warns of each database that lacks the outbox table.
+    """A Django system check that warns of a missing outbox table.
 
-    It is not registered as a database check, because ``manage.py check`` skips those without ``--database``.
-    It must run, because a missing table in the default database fails every transaction that enqueues a task.
+    It warns only of the default database, and of other databases that Django has migrated. It skips a
+    database that does not answer, and does nothing during ``manage.py migrate``.
     """
+    # This is not registered as a database check, because `manage.py check` skips those without `--database`.
+    # It must run, because a missing table in the default database fails every transaction that enqueues a
+    # task.
     if sys.argv[1:2] == ["migrate"]:
         return []  # it is about to create the table
     return [

@@ -1,4 +1,4 @@
-"""Notices that beat's leader belongs to another stage of the application, such as staging or production.
+"""Detects that beat's leader belongs to another *stage*: a deployment such as staging or production.
 
 Stages that share a namespace and ``app.main`` also share the lease, so only one of their schedules runs. The
 stage cannot be added to the lease's Redis key: during an upgrade, the old and the new key would each have a
@@ -20,7 +20,7 @@ from chronosd.broker.tasks.beat import LEASE_S, BeatLease
 from chronosd.wording import shortened
 
 ERROR_AFTER_S = 2 * LEASE_S
-"""How long another stage must lead before that is reported.
+"""How long another deployment, such as staging, must hold beat's lease before an error is reported.
 
 The delay outlasts the lease of a killed predecessor, which may have had other settings.
 """
@@ -28,23 +28,23 @@ _MAX_NAME = 60
 
 
 class Stage(NamedTuple):
-    """The queues of one daemon, by which its deployment stage is recognized."""
+    """Identifies a daemon's deployment, such as staging or production, by the names of its queues."""
 
     default: str
-    """Its ``task_default_queue``."""
+    """The application's ``task_default_queue``."""
     served: list[str]
     targets: list[str]
-    """The queues to which its scheduler would send tasks."""
+    """The queues to which the daemon's beat would send periodic tasks."""
 
     def encode(self) -> str:
-        """Returns the stage as a JSON array. Later versions may append items to the array."""
+        """Returns the fields as a JSON array. Later versions may append items to the array."""
         return json.dumps(self)
 
     @classmethod
     def decode(cls, encoded: str) -> Stage | None:
         """Parses the result of `encode`; None if it is empty or invalid.
 
-        A leader of version 0.8 and a separate ``celery beat`` publish no stage.
+        The text is empty if beat's leader is a daemon of version 0.8, or a separate ``celery beat``.
         """
         try:
             default, served, targets, *_ = json.loads(encoded)
@@ -53,21 +53,27 @@ class Stage(NamedTuple):
             return None
 
     def is_shut_out_by(self, leader: Stage) -> bool:
-        """Whether ``leader`` is another stage, which sends nothing to a queue that this schedule needs."""
+        """Whether beat's leader is in another deployment, and sends no tasks to one of our ``targets``."""
         # While a deployment renames the default queue, either the old or the new daemon serves both names.
         is_same_stage = self.default in (leader.default, *leader.served) or leader.default in self.served
         return not is_same_stage and not set(self.targets).issubset(leader.targets)
 
 
 class StageWatch:
-    """Tracks how long another stage has led while this process waits. Times are from ``time.monotonic``."""
+    """Tracks how long another deployment, such as staging, has kept this daemon's schedule from running.
+
+    Times are from ``time.monotonic``.
+    """
 
     def __init__(self, own: Stage) -> None:
         self._own = own
         self._shut_out_at: float | None = None
 
     def error(self, lease: BeatLease, now: float) -> str:
-        """Returns an error message once another stage has led for `ERROR_AFTER_S`; otherwise empty."""
+        """Returns an error message if another deployment has blocked this schedule for `ERROR_AFTER_S`.
+
+        Otherwise it returns an empty string.
+        """
         leader = Stage.decode(lease.stage)
         if leader is None or not self._own.is_shut_out_by(leader):
             self._shut_out_at = None

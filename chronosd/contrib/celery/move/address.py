@@ -1,6 +1,6 @@
 """Chooses the keys ``redis`` and ``namespace``.
 
-Both come from environment variables, because all deployment stages share the file.
+Both come from environment variables, because deployments such as staging and production share the file.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ def _is_loopback_without_secrets(url: str) -> bool:
 def add_namespace(document: Document, app: Celery) -> None:
     """Sets the key ``namespace`` to an environment variable, if the application uses a broker key prefix.
 
-    The variable gets no default, because a stage that lacks it would then run the tasks of another stage.
+    The variable gets no default, because deployments that do not set it would then run each other's tasks.
     """
     for name, prefix, rule in changed_settings(app):
         if isinstance(rule, Key) and rule.path == "namespace":
