@@ -9,7 +9,7 @@ _OBJECTS = 250_000
 
 
 def postpone() -> None:
-    """Raises the collector's threshold until its next collection."""
+    """Postpones the next garbage collection, by raising the threshold of ``gc`` until then."""
     usual = gc.get_threshold()
 
     def restore(_phase: str, _info: object) -> None:

@@ -25,7 +25,10 @@ _MAX_NAME = 60
 
 
 class ArgumentCheck:
-    """Checks the arguments for one kind. It reads Redis once at most, and only after a mismatch."""
+    """Checks a task's arguments against the parameters of one kind's running handlers.
+
+    It reads Redis at most once, and only if the newest published declaration rejects the arguments.
+    """
 
     def __init__(self, core: Core, kind: str) -> None:
         self._core = core

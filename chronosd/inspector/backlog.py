@@ -37,7 +37,7 @@ A queue of slow tasks may shrink although no attempt ends in some minutes.
 """
 _STEADY_MINUTES = 2
 _MAX_DRIFT = 0.25
-"""The share of the median by which the latest `_STEADY_MINUTES` may differ in a steady rate."""
+"""A rate is steady if each of the latest `_STEADY_MINUTES` has a count within this share of the median."""
 _MIN_SPAN_S = 1.0
 """The shortest time from which the rate of arrivals is extrapolated."""
 _MIN_BATCH = 20
@@ -92,10 +92,9 @@ def _age_s(task: ListedTask, now: float) -> float:
 
 
 def _is_lull(ages_s: Sequence[float], oldest_s: float) -> bool:
-    """Whether the last minute may be only the pause between two batches, such as those of a schedule.
-
-    If batches recur faster than they are done, the latest is less than half as old as the oldest task.
-    """
+    """Whether the last minute's few arrivals may be just a pause between batches, as from a schedule."""
+    # Look for an earlier minute with far more arrivals. If batches recur faster than they are done, the
+    # latest batch is less than half as old as the oldest task, so older tasks are ignored.
     by_minute = Counter(max(age_s, 0) // MINUTE_S for age_s in ages_s if age_s < oldest_s / 2)
     return max(by_minute.values(), default=0) > 2 * by_minute[0] + _MIN_BATCH
 

@@ -42,7 +42,7 @@ Retries come first, so that a dead letter that is run and fails again is not run
 """
 
 _WORKFLOWS_S = 1.0
-"""The time limit for reading messages only to count the tasks of chains and groups."""
+"""The time limit for finding out which of the counted tasks belong to chains or groups."""
 
 _PACE_S = 0.1
 """The interval between the pages of a rate-limited run.
@@ -104,7 +104,7 @@ class Count:
     """The number of tasks that a bulk action would change."""
 
     snapshot: Snapshot
-    """The snapshot with which the action is limited to the counted tasks."""
+    """The counted tasks. Pass it as ``among`` to limit a bulk action to them."""
     states: dict[str, int]
     """How many tasks there are, keyed by their state."""
     sleeping: int = 0
@@ -116,7 +116,10 @@ class Count:
     later.
     """
     in_workflows: int = 0
-    """How many tasks a chain or a group waits for, among the tasks whose messages were read."""
+    """How many of the tasks belong to a chain or group that waits for them.
+
+    It may be too low unless ``is_all_read`` is true.
+    """
     is_all_read: bool = True
     """Whether the messages of all tasks were read. If not, ``in_workflows`` may be too low."""
     decisions: int = 0
@@ -339,8 +342,8 @@ def purge(
     """Deletes the matching tasks of a queue that are in the given states, and yields each page.
 
     Args:
-        then: decides which tasks are enqueued if deleting a member ends its group.
-        revoke: see `delete_tasks`.
+        then: builds the ``on_dead_letter`` tasks if a deletion archives a group's callback.
+        revoke: tell Celery that its deleted tasks were revoked.
 
     Raises BrokerError.
     """
@@ -388,10 +391,10 @@ def _read(
 ) -> Operation[tuple[list[_Candidate], bool, str]]:
     """Reads a page of the tasks in one state, which may include tasks that do not match.
 
-    Returns the rows, whether the page is the last, and `RowPage.end`. Tasks that became pending after
-    ``start`` are left out, so that the pages end. With ``brief``, long arguments are not transferred, and the
-    rows have no message.
+    Returns the tasks, whether the page is the last, and the position at which the server's scan ended, if
+    known. With ``brief``, neither long arguments nor the raw messages are returned.
     """
+    # Tasks that became pending after `start` are left out, or a busy queue would have no last page.
     score, _, position = after.rpartition(" ")
     commands: list[Command[Any]] = [
         inspect.read_page(
@@ -417,10 +420,9 @@ def _read(
 
 
 def _without_future(task: ListedTask, now: float) -> ListedTask:
-    """Returns a task without the times of its enqueue or archiving, if they lie in the future.
-
-    A wrong clock has written such times, and they would make the task newer than every snapshot.
-    """
+    """Returns a task with its time of enqueueing or archiving cleared, if that time is in the future."""
+    # A wrong clock has written such a time. The task would seem newer than every snapshot, so bulk actions
+    # would skip it.
     if (task.enqueued_at or 0.0) > now:
         task = replace(task, enqueued_at=None)
     return replace(task, at=None) if task.state is State.ARCHIVED and (task.at or 0.0) > now else task

@@ -18,19 +18,22 @@ from chronosd.broker.admin.history import HistoryPoint, KindCounts
 from chronosd.ipc.metrics import BOUNDS_S
 
 MIN_ATTEMPTS = 20
-"""A kind with fewer attempts on either side is not compared."""
+"""The fewest attempts that a kind needs both before and after a deployment to be compared."""
 _MAX_GAP_S = 120
 """Starts and reloads at most this far apart count as one deployment that goes from host to host."""
 _NOISE_S = 0.01
-"""Added to both run times, so that 0.3ms to 0.5ms is no slowdown."""
+"""Added to the mean run times before and after a deployment.
+
+A tiny rise, such as from 0.3ms to 0.5ms, is then no slowdown.
+"""
 _NOISE_SHARE = 0.05
-"""Added to both shares of failures, so that a rise between two tiny shares ranks low."""
+"""Added to the shares of failures in `Change.severity`, so that a rise between tiny shares counts little."""
 _MIN_RISE = 0.01
 _MIN_SLOWDOWN = 1.5
 _SLOWDOWN_ERRORS = 2.3
 """The number of standard errors by which a slowdown must stand out.
 
-Chance exceeds it in 2 % of the cases, with 20 run times that have a long tail.
+With samples of 20 long-tailed run times, this gives 2 % false alarms.
 """
 _RISE_ERRORS = 2.0
 """The number of standard errors by which a rise in the share of failures must stand out."""
@@ -46,7 +49,7 @@ class Change:
 
     @property
     def slowdown(self) -> float:
-        """The factor by which the mean run time has grown; 0 if one side has no timed attempt."""
+        """The factor by which the mean run time has grown; 0 if the earlier or later mean is unknown."""
         before_s, after_s = self.before.mean_s, self.after.mean_s
         return 0.0 if before_s is None or after_s is None else (after_s + _NOISE_S) / (before_s + _NOISE_S)
 
@@ -97,7 +100,7 @@ def _stabilized_share(counts: KindCounts) -> float:
 
 @dataclass(frozen=True)
 class Deployment:
-    """A series of starts and reloads close in time, with the history's points before and after it.
+    """A series of starts and reloads close in time, with the daemons' counts before and after it.
 
     Instants are unix seconds.
     """
@@ -114,7 +117,10 @@ class Deployment:
 
     @cached_property
     def changes(self) -> dict[str, Change]:
-        """The change of each kind that has at least `MIN_ATTEMPTS` on both sides, keyed by kind."""
+        """Each kind's attempts before and after the deployment, keyed by kind.
+
+        A kind is included only if it has `MIN_ATTEMPTS` in both periods.
+        """
         before, after = self._totals
         return {
             kind: Change(before[kind], after[kind])
@@ -143,7 +149,10 @@ class Deployment:
 
 
 def deployments(points: Sequence[HistoryPoint]) -> list[Deployment]:
-    """Returns the deployments in a history that have attempts before them, the oldest first."""
+    """Returns the deployments in a time series of the daemons' counts, the oldest first.
+
+    A deployment is left out if no attempts were counted since the previous one.
+    """
     # The history begins with a start, which is no deployment: its point has only one version of the code, and
     # must not be merged with a reload soon afterwards.
     first = next((point for point in points if point.is_known), None)
@@ -170,7 +179,7 @@ def deployments(points: Sequence[HistoryPoint]) -> list[Deployment]:
 def choose(offered: Sequence[Deployment], at: int) -> Deployment | None:
     """Returns the deployment to show: the one that was under way at the instant ``at``.
 
-    If there is none, it returns the latest deployment with compared or stopped kinds, or else the latest.
+    The fallback is the latest deployment with enough attempts for a comparison, or else simply the latest.
     """
     named = next(
         (deployment for deployment in offered if deployment.began_at <= at < deployment.ended_at), None
@@ -182,7 +191,7 @@ def choose(offered: Sequence[Deployment], at: int) -> Deployment | None:
 
 
 def kind_totals(points: Iterable[HistoryPoint]) -> dict[str, KindCounts]:
-    """The counts of each kind, summed over the points."""
+    """Sums each kind's counts of attempts over the points of a time series, keyed by kind."""
     parts: defaultdict[str, list[KindCounts]] = defaultdict(list)
     for point in points:
         for kind, counts in point.kinds.items():

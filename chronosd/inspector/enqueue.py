@@ -33,7 +33,10 @@ if TYPE_CHECKING:
     from chronosd.config.schema import Config, EnqueueConfig
 
 _RETENTION = "1h"
-"""The retention for a kind that declares none or 0, so that the task's page can show the result."""
+"""The retention of a task that an operator enqueues, if its kind has none.
+
+It lets the console show the task's result.
+"""
 _ADDED_BY_DJANGO = ("priority", "run_after", "sent_at", "backend")
 """Django's backend stores these facts of a call beside its arguments."""
 
@@ -67,14 +70,17 @@ class ListedKind:
         return {"args": [], "kwargs": {}} if self.takes_call else dict.fromkeys(self.published.required)
 
     def copied_args(self, stored: Any) -> Any:
-        """Returns the arguments with which to prefill the form for a copy, given the original's arguments."""
+        """Returns the arguments that prefill the console's form for copying a task.
+
+        ``stored`` is the arguments of the original task.
+        """
         if self.published.django_options is not None and isinstance(stored, dict):
             return {name: value for name, value in stored.items() if name not in _ADDED_BY_DJANGO}
         return self.proposed_args if stored is None and self.takes_call else stored
 
     @property
     def options(self) -> list[tuple[str, str]]:
-        """The options that the form only displays, such as the queue and the retries, as (name, value)."""
+        """The options that the console's form shows read-only, such as the queue, as (name, value)."""
         usual = {} if self.takes_call else {"max_retry": DEFAULT_MAX_RETRY}
         options = {**usual, **self.published.all_options, "queue": self.queue}
         return declared_options(PublishedKind(options))
@@ -126,16 +132,16 @@ def enqueue_listed(
     copy_of: str = "",
     key: str = "",
 ) -> Enqueued:
-    """Enqueues the task of a request once, and adds it to the log of actions.
+    """Enqueues a task for an operator, and adds it to the log of actions.
 
     Args:
-        request_id: a UUID, which becomes the task's id.
+        request_id: a UUID, which becomes the task's id. A repeated call with it enqueues nothing.
         computed: the values of the options that the kind computes in Python, such as ``key``.
         copy_of: for the log, the id of the task that this one copies.
         key: that task's key, which applies unless the kind computes one.
 
-    Raises InvalidTask, PayloadTooLarge, TaskIdConflict, BrokerError, and DuplicateTask, which is final for
-    this request id.
+    Raises InvalidTask, PayloadTooLarge, TaskIdConflict, BrokerError and DuplicateTask. After DuplicateTask,
+    another try needs a new ``request_id``.
     """
     drafter = Drafter(config.namespace, config.max_payload, declarations=True)
     settings = replace(inspector.core.settings, drafter=drafter, confirm=Confirm.of(config.redis.confirm))

@@ -8,7 +8,7 @@ from functools import lru_cache
 
 @lru_cache(maxsize=16)  # a search asks once for each task
 def spellings(text: str) -> frozenset[str]:
-    """Returns the case-folded forms of a text: plain, escaped as in a repr, and both escaped as in JSON."""
+    """Returns the case-folded forms of a text: plain, escaped by repr, by JSON, and by repr and then JSON."""
     # Celery's repr escapes only apostrophes. Python's escapes backslashes, and escapes apostrophes only if
     # the string has double quotes too.
     forms = {text, "".join(repr(character)[1:-1] for character in text)}

@@ -9,7 +9,7 @@ __all__ = ["LiveHistory", "LiveHistoryReader"]
 
 
 class LiveHistoryReader:
-    """Reads the history, and remembers the points that no longer change."""
+    """Reads the time series for the console's charts, and caches the points that can no longer change."""
 
     def __init__(self, inspector: Inspector) -> None:
         self._core = inspector.core

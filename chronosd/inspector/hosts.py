@@ -21,7 +21,7 @@ from chronosd.wording import did_you_mean, printable
 ORDER_TIMEOUT_S = 10.0
 
 _CONFIRM_S = 1.0
-"""The last part of the timeout, in which a daemon may still confirm an order, but no longer obey it."""
+"""An order expires this long before its caller's timeout, so that a daemon has time to confirm it."""
 _MIN_TIMEOUT_S = 2 * READ_EVERY_S
 _POLL_S = 0.1
 _FIRST_STATE_POLLS = 20

@@ -20,19 +20,19 @@ _ENTRIES = 256
 _MIN_ENTRIES = 4
 
 Searches = Mapping[tuple[str, str], "Search"]
-"""The state of each search, keyed by the queue and id of its task."""
+"""The progress of searching the history for each task, keyed by the task's queue and id."""
 
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """The progress of the search for one task's last record."""
+    """The progress of searching the history for the record of how one task has ended."""
 
     start: str
     """The position in the history's stream at which the search continues, as XRANGE takes it."""
     record: EndedTask | None = None
     """The task's latest record that was found so far."""
     stored_at: float = 0.0
-    """When that record was added to the history, in unix seconds."""
+    """When ``record`` was added to the history, in unix seconds."""
     has_more: bool = True
 
     @classmethod
@@ -42,17 +42,17 @@ class Search:
 
     @property
     def is_final(self) -> bool:
-        """Whether the task's last record was found. A dead letter's is not final, since it may run again."""
+        """Whether the search has found how the task ended for good. An archived task may run again."""
         return self.record is not None and self.record.outcome != "archived"
 
     @property
     def last_record(self) -> EndedTask | None:
-        """The task's last record; None if it has none, or a later one may still be found."""
+        """The record of how the task has ended; None if there is none, or the search is unfinished."""
         return self.record if self.is_final or not self.has_more else None
 
 
 def continue_searches(namespace: Namespace, searches: Searches, within_s: float) -> Operation[Searches]:
-    """Continues the searches for about ``within_s``, and returns their new states.
+    """Searches the history for the tasks' records for about ``within_s``; returns the updated searches.
 
     The searches share their round trips. Raises BrokerError.
     """

@@ -22,7 +22,10 @@ T = TypeVar("T")
 
 
 def levels_of(config: Config | None, queue: str) -> tuple[str, ...]:
-    """The queues that hold the tasks of ``queue``, highest priority first."""
+    """Returns a queue with its Django priority queues: ``NAME.high``, ``NAME`` and ``NAME.low``.
+
+    If the queue has no such priority queues, the result has only ``queue``.
+    """
     return (queue,) if config is None else priority_queues.levels_of(config, queue)
 
 
@@ -32,7 +35,11 @@ def named_queue_of(config: Config | None, level: str) -> str:
 
 
 def in_any_level(config: Config | None, queue: str, act: Callable[[str], T]) -> T:
-    """Calls ``act`` with each level of a queue, until one has the task. Raises TaskNotFound."""
+    """Calls ``act`` with a queue's name, and returns the result.
+
+    If ``act`` raises TaskNotFound, Django's ``NAME.high`` and ``NAME.low`` are tried before the error is
+    raised.
+    """
     errors = []
     for level in sorted(levels_of(config, queue)):  # the named queue first: ids are unique per queue only
         try:
@@ -51,7 +58,7 @@ def without_implied(config: Config | None, names: Iterable[str]) -> list[str]:
 
 
 def without_empty_levels(config: Config | None, stats: Iterable[QueueStats]) -> tuple[QueueStats, ...]:
-    """Returns the queues' statistics without the empty levels that the configuration does not list."""
+    """Drops the rows of Django's empty ``.high`` and ``.low`` queues, unless they are configured."""
     return tuple(
         row
         for row in stats
@@ -60,7 +67,7 @@ def without_empty_levels(config: Config | None, stats: Iterable[QueueStats]) -> 
 
 
 def with_levels_joined(config: Config | None, stats: Iterable[QueueStats]) -> tuple[QueueStats, ...]:
-    """Returns the queues' statistics, with the levels of each queue added up in one row."""
+    """Returns the queues' statistics, with Django's ``NAME.high`` and ``NAME.low`` added to ``NAME``."""
     rows = {row.queue: row for row in stats}
     for name in list(rows):
         parts = [rows[level] for level in levels_of(config, name) if level in rows]

@@ -42,10 +42,10 @@ from chronosd.wording import shortened
 T = TypeVar("T")
 
 Words = Sequence[str | None]
-"""The words of an error pattern, with None for each word in which the errors differ."""
+"""An error message split into words, with None for each word that differs among similar errors."""
 
 _ANY_KIND = "\n"
-"""Replaces the kind in the name of a pattern that applies to every kind."""
+"""The placeholder for the kind in `ErrorPattern.name`, if the name is to match tasks of every kind."""
 
 _MAX_VARYING = 0.4
 """The share of the words in which errors of one reason may differ, apart from identifiers."""
@@ -54,9 +54,9 @@ _MAX_WORDS = 40
 _MAX_CHARACTERS = 1000
 _MAX_COMPARED = 50
 _AGREEING = 0.75
-"""The share of words that must be equal for two patterns to have one cause.
+"""The share of words that must be equal for errors of different kinds or queues to have one cause.
 
-It is stricter than within one kind, because unrelated handlers raise similar errors.
+It is higher than for the errors of one reason, because unrelated handlers raise similar errors.
 """
 
 _DIGIT = re.compile(r"\d")
@@ -79,12 +79,12 @@ _MAX_REASONS = 50
 """The most reasons of one kind in one queue; further errors are counted together."""
 
 _MAX_DIFFERENT = 20
-"""How many distinct words are counted at one position of an error; the rest share one count."""
+"""How many distinct words a reason counts where its errors differ; further words share one count."""
 SAMPLES = 5
 _MAX_ARGS = 200
 
 _CHILDREN_S = 60.0
-"""How long the decision of a child's dead letter is trusted; its parent may handle the failure later."""
+"""How long grouped dead letters stay valid if one is a child, whose parent may yet handle the failure."""
 
 _NAME = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{1,10})?")
 
@@ -98,7 +98,7 @@ class ErrorPattern:
     statuses: tuple[tuple[int, str], ...] = ()
     """The HTTP statuses in the errors, as pairs of a word's position and the status."""
     varying: frozenset[int] = frozenset()
-    """The positions at which the errors differ in more than identifiers."""
+    """The indexes of the words that differ among the errors, ignoring words with digits, such as ids."""
 
     @classmethod
     def of(cls, error: str) -> ErrorPattern:
@@ -120,25 +120,23 @@ class ErrorPattern:
 
     @property
     def is_specific(self) -> bool:
-        """Whether the pattern has few enough gaps for its `name` to match all of its errors.
-
-        `has_name` rejects an error if too many of its words, identifiers aside, fall into gaps.
-        """
+        """Whether the errors differ in so few words that the pattern's `name` selects all of them."""
+        # `has_name` rejects an error if too many of its words, identifiers aside, fall into gaps.
         return len(self.varying) <= _MAX_VARYING * len(self.words)
 
     def name(self, kind: str = _ANY_KIND) -> str:
         """Returns the short name with which an operator selects the tasks that have this error pattern.
 
-        The name consists of a digest and the positions of the gaps. It matches tasks of ``kind``, or by
-        default of any kind.
+        The name selects tasks of ``kind``, or by default of any kind.
         """
+        # The name is a digest of the kind and the words, followed by a bit mask of the gaps.
         text = "\0".join([kind, *(word or "" for word in self._with_statuses())])
         digest = hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:8]
         gaps = sum(1 << position for position, word in enumerate(self.words) if word is None)
         return f"{digest}-{gaps:x}" if gaps else digest
 
     def has_name(self, name: str, kind: str) -> bool:
-        """Whether the name of a reason or cause matches this error of a task of the given kind."""
+        """Whether a ``--reason`` name selects a task of this kind, given that ``self`` is its error."""
         gaps = int(name.partition("-")[2] or "0", 16)
         words = tuple(None if gaps >> position & 1 else word for position, word in enumerate(self.words))
         if len(_text_in_gaps(self.words, words)) > _MAX_VARYING * len(words):
@@ -153,7 +151,7 @@ class ErrorPattern:
         return replace(self, words=words, varying=self.varying | other.varying | gaps)
 
     def _with_statuses(self) -> list[str | None]:
-        """Returns the words, with the HTTP status shown in each gap that contains one.
+        """Returns the words, with a None replaced by text such as ``…503…`` if it hides an HTTP status.
 
         A status may be part of a word that differs, as in ``status=503,id=17``.
         """
@@ -170,7 +168,7 @@ def _without_identifiers(words: Words) -> list[str | None]:
 
 
 def _text_in_gaps(words: Words, shared: Words) -> set[int]:
-    """The positions at which ``shared`` has a gap for a word that is no identifier."""
+    """Returns the indexes at which ``shared`` has None, while ``words`` has a word without digits."""
     pairs = enumerate(zip(words, shared, strict=True))
     return {position for position, (word, kept) in pairs if kept is None and word and not _DIGIT.search(word)}
 
@@ -246,29 +244,32 @@ class Reason:
     queue: str
     kind: str
     words: list[str | None] = field(repr=False)
-    """The words of the error, with None where the errors differ.
+    """The words of the error messages, with None for each word that differs among them.
 
-    Empty for the reason "other errors", which collects all errors beyond the first fifty reasons of a kind.
+    Empty for the catch-all "other errors", which is used once a kind has fifty reasons.
     """
     fixed: list[str | None] = field(repr=False)
-    """``words``, with None in place of each word that has a digit."""
+    """The words that the errors share, with None also for words with digits, such as ids."""
     times: list[float] = field(default_factory=list, repr=False)
     """When each of the tasks was archived, in unix seconds; the newest last."""
     samples: deque[Sample] = field(default_factory=lambda: deque(maxlen=SAMPLES), repr=False)
     """The five newest dead letters; the newest last."""
     differences: dict[int, Counter[str]] = field(default_factory=dict, repr=False)
-    """How often each word was found, keyed by the positions at which the errors differ.
+    """A counter of the words found at each index where the error messages differ, keyed by index.
 
-    Words beyond the first twenty at a position are counted under the empty string.
+    After twenty distinct words, further words are counted under the empty string.
     """
     statuses: tuple[tuple[int, str], ...] = field(default=(), repr=False)
     """The HTTP statuses in the error, as pairs of a word's position and the status."""
     varying: set[int] = field(default_factory=set, repr=False)
-    """The positions at which its errors differ in more than identifiers."""
+    """The indexes of the words that differ among the errors, ignoring words with digits, such as ids."""
     failure_times: list[float] = field(default_factory=list, repr=False)
-    """The ``times`` of the dead letters that have no `ListedTask.decision`."""
+    """When each plain failure was archived, which is each dead letter without a decision."""
     compensated_times: list[float] = field(default_factory=list, repr=False)
-    """The ``times`` of the dead letters with the decision ``compensated``, which are reported as failures."""
+    """When each task was archived whose handler acted on a step's error and then gave up.
+
+    These tasks have the decision ``compensated``, but are reported as failures.
+    """
 
     @property
     def decisions(self) -> int:
@@ -316,7 +317,7 @@ class Reason:
             self.samples.append(Sample(task.id, args, at, task.queue, task.decision))
 
     def widen(self, shared: list[str | None]) -> None:
-        """Replaces ``words`` with ``shared``, the words that all errors still have in common."""
+        """Generalizes the pattern to cover a new error; ``shared`` has None where the errors differ."""
         for position, (old, new) in enumerate(zip(self.words, shared, strict=True)):
             if old is not None and new is None:
                 self.differences[position] = Counter({old: self.count})
@@ -329,7 +330,7 @@ class Reason:
 
 @dataclass(frozen=True, slots=True)
 class Cause:
-    """Reasons with the same error, in any kinds and queues."""
+    """Dead letters that have failed with a similar error, across kinds and queues."""
 
     pattern: ErrorPattern
     reasons: tuple[Reason, ...]
@@ -357,7 +358,7 @@ class Cause:
 
 
 def causes_of(reasons: Iterable[Reason]) -> list[Cause]:
-    """Groups reasons across kinds and queues; the most frequent cause comes first."""
+    """Merges reasons with similar errors across kinds and queues, the largest group first."""
     groups = by_cause(
         (reason.pattern, reason) for reason in sorted(reasons, key=lambda reason: -reason.count)
     )
@@ -384,7 +385,7 @@ class Reasons:
         self.total = 0
         """How many dead letters the queue had when the latest page was read."""
         self.unread = 0
-        """How many older dead letters, archived at ``since`` or later, were skipped because of ``newest``."""
+        """How many dead letters in the requested period were skipped, because of the limit ``newest``."""
         self._since = since
         self._outdated_at = math.inf
         self._into = into
@@ -396,7 +397,10 @@ class Reasons:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether the dead letters must be read anew, because a parent may have handled a child's failure."""
+        """Whether the dead letters must be read again, because a child's ``decision`` may have changed.
+
+        It changes when the parent handles the child's failure.
+        """
         return time.monotonic() > self._outdated_at
 
     @property
@@ -497,12 +501,15 @@ def is_failing(task: ListedTask) -> bool:
 
 
 def has_reason(task: ListedTask, name: str) -> bool:
-    """Whether a task has failed for the reason or the cause with this name."""
+    """Whether a task's error matches ``name``, a group's name as ``chronosd task errors`` prints it."""
     return not task.is_sleeping and pattern_of(task).has_name(name, task.kind)
 
 
 def pattern_of(task: ListedTask) -> ErrorPattern:
-    """The pattern of a task's last error; of a task that expired after a failure, that of the failure."""
+    """Returns the pattern of a task's last error.
+
+    If the task has failed and then expired, the failure's error is used.
+    """
     error = task.error  # only chronosd writes this field, while ``last_err`` is any text of a handler
     if error == EXPIRED and failure_before_expiry(task.last_err, task.retried, task.unknown_since):
         error = ""

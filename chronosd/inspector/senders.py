@@ -17,13 +17,13 @@ from chronosd.task import State
 from chronosd.values.opaque import has_opaque, is_call
 
 SENT_STATE = "sent to Celery"
-"""The state that is displayed for a completed sender."""
+"""The state that is displayed for a completed task that has only sent a Celery message."""
 
 
 class Senders:
-    """Recognizes the tasks that only send a Celery message.
+    """Recognizes the tasks that only call a Celery task's ``apply_async``, such as those of a schedule.
 
-    It reads the published kinds from Redis once at most, and only for a task whose arguments fit a sender.
+    It reads the published kinds from Redis at most once, and only when needed.
     """
 
     def __init__(self, inspector: Inspector) -> None:
@@ -40,11 +40,11 @@ class Senders:
         return not has_message and (task.args is None or is_call(task.args)) and self.is_celery(kind)
 
     def has_sent(self, task: ListedTask | TaskDetails) -> bool:
-        """Whether a task is a sender that has completed."""
+        """Whether a task has completed, and has only sent a Celery message instead of doing the work."""
         return task.state is State.COMPLETED and self.is_sender(task)
 
     def is_celery(self, kind: str) -> bool:
-        """Whether a kind is a task of Celery, so that a schedule's tasks of this kind are senders."""
+        """Whether a kind is a Celery task. A schedule of such a kind only sends Celery messages."""
         return kind in self._kinds
 
     @cached_property

@@ -20,7 +20,7 @@ from chronosd.task import State
 from chronosd.wording import shortened
 
 _WAIT_TYPES: Final = ("signal", "subtask", "sleep")
-"""The types of waits in the order in which they are named; an operator may have to send a signal."""
+"""The order in which a task's waits are listed. Signals come first, since an operator may have to act."""
 
 _MAX_NAMED: Final = 3
 _READ_AT_ONCE: Final = 50
@@ -38,7 +38,7 @@ class SleepingTask(NamedTuple):
 
 
 def read_waits(queue: QueueKeys, task: ListedTask) -> Command[dict[str, bytes]]:
-    """Reads the hash fields of a sleeping task's waits, and its journal of calls."""
+    """Reads the hash fields that say what a sleeping task waits for, and since when."""
     return call("read_waits", (queue.task(task.id),), [JOURNAL_NOTE, (task.at or 0.0) - CLOCKS_S], by_name)
 
 
@@ -66,7 +66,7 @@ def _sleeping_task(listed: ListedTask, fields: Mapping[str, bytes]) -> SleepingT
 def waiting_since(task: TaskDetails, fields: Mapping[str, bytes]) -> float | None:
     """Returns when a sleeping task began to wait; None if it is awake, or that is unknown.
 
-    ``fields`` are fields of the task's hash, and must include its journal.
+    ``fields`` are fields of the task's hash, as `read_waits` or `read_steps` returns them.
     """
     children = task.subtasks
     names = [wait.race or stopping_subtask(wait.name, children) or wait.name for wait in task.waits]
@@ -82,10 +82,10 @@ def ends_at(task: TaskDetails) -> float | None:
 
 
 def stopping_subtask(sleep: str, subtasks: Container[str]) -> str:
-    """Returns the name of the cancelled subtask to which an internal sleep belongs.
+    """Returns the name of the cancelled subtask that a sleep waits for; empty for a handler's own sleep.
 
-    With such a sleep, a parent waits until the subtask's descendants have stopped. The result is empty for a
-    sleep that the handler has called itself.
+    After cancelling a subtask, chronosd puts the parent to sleep until the subtask's descendants have
+    stopped.
     """
     name = sleep.removesuffix(STOPPING)
     return name if name != sleep and name in subtasks else ""

@@ -28,12 +28,12 @@ from chronosd.wording import counted
 
 EntryType = Literal["step", "sleep", "subtask", "signal", "race"]
 Status = Literal["done", "waiting", "failed", "stopping", "cancelled", "open"]
-"""The status of a call. ``open`` means that it has no outcome, and the task is awake or has ended."""
+"""The status of a step, subtask or wait. ``open`` means unfinished, in a task that is not sleeping."""
 
 _MARKS: Final[Mapping[bytes, EntryType]] = {RACE_MARK: "race", CHILD_MARK: "subtask", SIGNAL_MARK: "signal"}
 
 _MAX_ENTRIES: Final = 500
-"""How many finished calls are listed at most; the same limit applies to the unfinished calls."""
+"""The most finished entries that a timeline lists. As many unfinished entries are listed besides."""
 _MAX_CHILDREN: Final = 30
 """The most children whose state is read, which takes a few round trips each.
 
@@ -93,12 +93,15 @@ class Timeline:
 
 
 def read_steps(queue: QueueKeys, task_id: str) -> Command[dict[str, bytes]]:
-    """Reads a task's journal, and the fields of its steps and waits with only the end of each result."""
+    """Reads the hash fields of a task's steps and waits, and the note that records their order.
+
+    Each result is cut to its last bytes, which mark the type of the step.
+    """
     return call("read_steps", (queue.task(task_id),), [JOURNAL_NOTE], by_name)
 
 
 def read_timeline(namespace: Namespace, task: TaskDetails) -> Operation[Timeline]:
-    """Reads the order of a task's calls, and the states of its children. Raises BrokerError."""
+    """Reads a task's steps, subtasks and waits in order, with its children's states. Raises BrokerError."""
     if not (task.steps or task.waits or task.subtasks):
         return Timeline()
     fields = yield from send(read_steps(namespace.queue(task.queue), task.id))
@@ -132,9 +135,9 @@ def _naturally(name: str) -> str:
 
 
 def _succeeded_children(task: TaskDetails, calls: Mapping[str, str]) -> dict[str, str]:
-    """Returns the workflow ids of a task's succeeded children, keyed by call name, the latest first.
+    """Returns the workflow ids of a task's succeeded children, keyed by step name, the latest first.
 
-    For a race, it is the id of the child that has won.
+    For a race, the id is that of the winning child.
     """
     roots = {}
     for name in reversed([name for name in calls if name in task.steps]):
@@ -149,10 +152,8 @@ def _succeeded_children(task: TaskDetails, calls: Mapping[str, str]) -> dict[str
 def _finished(
     task: TaskDetails, stored: Mapping[str, bytes], children: Mapping[str, Child]
 ) -> Iterator[Entry]:
-    """Yields the entries of a task's finished calls, and of all its sleeps.
-
-    Unfinished sleeps are included because the current sleep may be stored like a finished step.
-    """
+    """Yields the timeline entries of a task's finished steps, subtasks and waits, and of all its sleeps."""
+    # Unfinished sleeps are included because the current sleep may be stored like a finished step.
     open_sleeps = task.open_sleeps
     for name, end_at in own_sleeps(task).items():
         status: Status = "done" if name not in open_sleeps else "waiting" if task.is_sleeping else "open"

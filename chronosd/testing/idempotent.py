@@ -40,7 +40,7 @@ class _Life:
     is_verified: bool = True
 
     def store_from_thread(self, name: str, value: bytes) -> None:
-        """See `chronosd.handlers.durable.ledger.Store`."""
+        """Stores a field in memory, and simulates a worker's death after ``kill_after`` stored steps."""
         self.fields[name] = value
         if name == Field.STEPS:  # no step: this write only flushes the notes that precede one
             return
@@ -50,15 +50,15 @@ class _Life:
             raise _Killed
 
     async def store(self, name: str, value: bytes) -> None:
-        """See `chronosd.handlers.durable.ledger.Store`."""
+        """Stores a field for an async handler, with the same simulated death as `store_from_thread`."""
         self.store_from_thread(name, value)
 
     def store_soon(self, fields: Mapping[str, bytes], within_s: float) -> None:
-        """See `chronosd.handlers.durable.ledger.Store`."""
+        """Stores fields in memory at once, without counting them as steps."""
         self.fields.update(fields)
 
     def continue_as_clean_up(self) -> None:
-        """See `chronosd.handlers.durable.ledger.Store`. These attempts are never cancelled."""
+        """Does nothing: only a cancelled task runs a clean-up, and this test cancels no task."""
 
     def run(self, attempt: Attempt) -> Outcome:
         """Makes attempts until one ends without an interruption or a sleep, and returns its outcome.

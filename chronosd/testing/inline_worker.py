@@ -142,11 +142,9 @@ class _LoopThread:
 
     @contextmanager
     def attempting(self) -> Iterator[None]:
-        """A context manager for each attempt, which tracks whether the attempt blocks this event loop.
-
-        The loop is blocked if an async handler calls a sync ``enqueue``, because the new task then runs
-        inline in the loop's thread. While the loop is not blocked, asgiref is made to use it.
-        """
+        """Makes asgiref use this event loop during an attempt, unless the loop is blocked."""
+        # The loop is blocked if an async handler calls a sync `enqueue`, because the new task then runs
+        # inline in the loop's thread.
         is_blocking = threading.current_thread() is self._thread
         self._blocking_calls += is_blocking
         try:
@@ -171,8 +169,9 @@ class _LoopThread:
 def _as_loop_of_asgiref(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     """Makes ``async_to_sync`` use ``loop`` during the block, as it would within ``sync_to_async``.
 
-    Django's async queries run in the test's thread only if asgiref itself has entered their event loop.
+    Django's async queries can then run in the test's thread.
     """
+    # They do so only if their coroutine was started through asgiref's `async_to_sync`.
     asgiref = sys.modules.get("asgiref.sync")
     of_thread = {} if asgiref is None else vars(asgiref.SyncToAsync.threadlocal)
     before = dict(of_thread)

@@ -28,7 +28,7 @@ class Recorded:
     payload: bytes
     """The JSON of the arguments."""
     state: State
-    """PENDING, or SCHEDULED if it was given a delay or a time."""
+    """The task's initial state: PENDING, or SCHEDULED if it has a delay or a time. It is not updated."""
     max_retry: int
     retention: int
     """How many seconds the task is kept after its success; 0 if it is not kept."""
@@ -98,7 +98,7 @@ class RecordedStore:
         self._record.progress = Progress.of(self._record._fields.get(Field.PROGRESS))
 
     def continue_as_clean_up(self) -> None:
-        """Does nothing, because an inline attempt is never stopped."""
+        """Does nothing, because a cancellation never interrupts an inline attempt."""
 
 
 def state_of(record: Recorded) -> State | None:

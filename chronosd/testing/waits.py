@@ -51,7 +51,7 @@ class RecordedWaits(Waits):
         self._workflows, self._find, self._key_limits = workflows, find, key_limits
         self._woken: list[Recorded] = []
         self._ended_at: dict[str, float] = {}
-        """When a task of each child last ended, keyed by the child's workflow id."""
+        """The time of the latest end of a task in each child workflow, keyed by the workflow's id."""
         self._last_event_at = 0.0
 
     def take_woken(self) -> list[Recorded]:
@@ -60,7 +60,7 @@ class RecordedWaits(Waits):
         return woken
 
     def run_soon(self, records: Sequence[Recorded]) -> None:
-        """Adds tasks to the woken tasks, so that they run inline next."""
+        """Queues tasks to run inline next; `take_woken` returns them."""
         self._woken += records
 
     def put_to_sleep(self, record: Recorded, outcome: Sleeping) -> None:

@@ -18,7 +18,7 @@ Series = tuple[str, str, str]
 
 @dataclass(slots=True)
 class KindRates:
-    """The ended tasks of one kind in one queue."""
+    """The rate and the totals of ended tasks, for one kind in one queue."""
 
     queue: str
     kind: str

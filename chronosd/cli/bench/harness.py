@@ -177,7 +177,7 @@ class Load:
     run_slow: int
     """The number of tasks for the slower throughput cases: sync handlers, or a concurrency of 1."""
     ceiling: int
-    """The number of tasks for measuring the ceiling without the ``throughput`` group."""
+    """The number of tasks for measuring the server's maximum rate, if ``throughput`` is not selected."""
     latency: int
     """The number of tasks per queue for measuring latency."""
     delayed: int

@@ -113,7 +113,7 @@ def run_backlog(harness: Harness, count: int, kind: str, concurrency: int, worke
 
 
 def only_ceiling(harness: Harness, load: Load) -> Iterator[Figure]:
-    """Measures only the ceiling."""
+    """Measures the ceiling by itself: the server's rate of tasks if workers took no time."""
     yield Figure(CEILING, "tasks/s", ceiling(harness, load.ceiling))
 
 

@@ -28,7 +28,7 @@ class Figure:
     unit: str
     value: float
     ceiling: float | None = None
-    """The ceiling that was measured directly after this figure, or None if the two are not comparable."""
+    """The server's maximum rate of tasks, measured directly after ``value``; None if not comparable."""
 
 
 @dataclass(slots=True)
@@ -46,15 +46,13 @@ class FigureValues:
 
     @property
     def ratio(self) -> float | None:
-        """The median ratio of the values to the ceiling, or None if the figure has no ceiling.
-
-        Each value is compared with its own ceiling, because the machine's speed varies.
-        """
+        """The median ratio of the values to the server's maximum rate; None if they are not comparable."""
+        # Each value is compared with a maximum of its own, because the machine's speed varies.
         return statistics.median(self.ratios) if self.ratios else None
 
 
 class Report:
-    """All figures of a bench in the order of measurement."""
+    """The results of a benchmark, in the order of measurement."""
 
     def __init__(self) -> None:
         self._rows: dict[str, FigureValues] = {}

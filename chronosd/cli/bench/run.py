@@ -76,7 +76,8 @@ def run(*, repeat: int, quick: bool, only: Collection[str], as_json: bool) -> in
 
 
 def select(only: Collection[str]) -> list[str]:
-    """The groups to measure, in order; ``throughput`` includes the ceiling."""
+    """Returns the names of the benchmark suites that ``--only`` selects, in the order in which they run."""
+    # The suite "throughput" measures the ceiling too.
     chosen = [name for name in GROUPS if name in only or not only]
     if "throughput" in chosen and "ceiling" in chosen:
         chosen.remove("ceiling")

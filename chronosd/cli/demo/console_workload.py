@@ -49,9 +49,9 @@ _CHECK_S = 10.0
 
 
 def start(client: Client) -> str:
-    """Stores the schedules, and enqueues a task that fails and a parent that waits for a signal.
+    """Stores the demo's schedules, and enqueues a task that fails and a task that waits for a signal.
 
-    Returns the parent's id.
+    Returns the id of the waiting task.
     """
     soon = datetime.now(UTC) + timedelta(seconds=1)
     schedule = partial(client.schedule, unique="1m", retention="1h")

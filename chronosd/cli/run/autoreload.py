@@ -60,10 +60,9 @@ def run(config_file: Path, words: Sequence[str], folders: Sequence[Path], *, in_
 
 
 class _Report:
-    """Prints the watcher's messages.
+    """Prints the messages of ``run --reload``, in the brief terminal format if the daemon's log uses it.
 
-    If the daemon's log has the brief terminal format, the messages have that format too, and the daemon
-    prints the name of an edited file.
+    In that format, the name of an edited file is passed to the daemon, which prints it.
     """
 
     def __init__(self, config_file: Path, cleanup: contextlib.ExitStack) -> None:
@@ -164,7 +163,7 @@ class _Daemon:
 
 
 def _load_problems(config_file: Path) -> Sequence[str]:
-    """Returns the configuration and import errors that would keep a new child from starting."""
+    """Returns the configuration and import errors that would keep a new daemon from starting."""
     try:
         config = load(config_file)
     except ConfigError as error:

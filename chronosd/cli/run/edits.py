@@ -130,10 +130,8 @@ def _polled(folders: Sequence[Path], known_at_ns: int) -> Iterator[set[str]]:
 
 
 def _versions(folders: Sequence[Path]) -> dict[str, _Version]:
-    """Returns the version of each module in the readable folders, keyed by path.
-
-    Follows symlinks, as the notifications do.
-    """
+    """Returns the change time, size and inode of each module in the readable folders, keyed by path."""
+    # Follow symlinks, as the file system notifications do.
     found: dict[str, _Version] = {}
     visited: set[str] = set()
     for top in folders:

@@ -84,9 +84,9 @@ def _install_stop_handlers(engine: Engine) -> None:
 
 
 def _take_caught_signals(engine: Engine) -> None:
-    """Handles the signals that the early handlers of ``cli.main`` have caught since the last call.
+    """Handles the Unix signals that ``cli.main`` has caught and queued since the last call.
 
-    A stop signal stops the engine. Signals that only a daemon obeys are logged as ignored.
+    A stop signal stops the in-process worker. Signals that only a daemon obeys are logged as ignored.
     """
     if not IS_UNIX:
         return

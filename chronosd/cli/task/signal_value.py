@@ -94,9 +94,10 @@ def _advice(text: str) -> str:
 
 
 def _piped() -> bytes:
-    """Reads stdin if its input is meant for this command, and otherwise returns empty bytes.
+    """Returns the input that was piped to this command alone, or empty bytes if there is none.
 
-    Raises InvalidTask if that is unclear.
+    Stdin that the calling script may share stays unread. Raises InvalidTask if such input might be the
+    signal's value.
     """
     try:
         fd = sys.stdin.fileno()

@@ -157,7 +157,7 @@ def _observe_failures() -> None:
 
 
 class _ExceptionObserver(logging.Handler):
-    """Records the reason for the exception that an Apprise plug-in is handling when it logs."""
+    """A log handler that records why sending has failed, from the exception that is being handled."""
 
     def emit(self, record: logging.LogRecord) -> None:
         _note(_reason_of(sys.exception()))

@@ -24,7 +24,10 @@ if TYPE_CHECKING:
 
 MAX_LINES = 20
 _SEND_S = PASS_S / 3
-"""The time limit for sending one message. A pass may send two, one of them about an outage."""
+"""The time limit for sending one message.
+
+It leaves time for two in a pass: the usual message, and one about the daemon's own failing passes.
+"""
 _GRACE_S = 3.0
 """The Apprise process enforces its own time limit, and is killed if it runs this much longer."""
 
@@ -69,8 +72,8 @@ def deliver(config: Config, messages: Mapping[int, Message]) -> dict[int, str]:
 def notification_for(config: Config, position: int, message: Message) -> Notification:
     """Builds the notification for the URL at a position of ``alerts.to``.
 
-    It has several versions of the body. Each shows one line fewer than the previous, and counts the omitted
-    lines.
+    The notification has ever shorter versions of the body, so that one can be chosen to fit the service's
+    size limit. A shortened version says how many problems it omits.
     """
     footer = config.http.url if config.http and config.http.url else "For details: " + command("doctor")
     texts = []
@@ -118,9 +121,10 @@ def _certificate_hooks() -> list[str]:
 def _apprise_process_code() -> CodeType:
     """Returns the compiled code of `apprise_process`, as of the running version of chronosd.
 
-    Another version may be on disk by now, so the code comes from `chronosd.snapshot`. The snapshot drops a
-    module's code once it is imported, so no module may import `apprise_process`.
+    No module may import `apprise_process`, or its code could be that of another version.
     """
+    # Another version may be on disk by now, so the code comes from the copy in `chronosd.snapshot`. Importing
+    # a module drops it from that copy.
     spec: Any = importlib.util.find_spec("chronosd.inspector.alerts.apprise_process")
     code: CodeType = spec.loader.get_code(spec.name)
     return code

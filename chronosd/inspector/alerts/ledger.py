@@ -21,7 +21,7 @@ _REPEAT_S = 86_400.0
 _GROWTH = 10
 """A problem is reported again once its number of tasks has grown by this factor.
 
-Further failures of its kind would otherwise cause no message.
+Otherwise, new failures that belong to a reported problem would cause no message.
 """
 _RETURNS, _CALM_S = 2, 8 * 3600.0
 """A problem is recurring once it has returned `_RETURNS` times, each within `_CALM_S` of its end.
@@ -36,7 +36,7 @@ Its current occurrence must have lasted `_LASTING_S`, and `_LASTING_FACTOR` time
 earlier occurrence.
 """
 _RETRY_S, _RETRY_SHARE = 60.0, 0.9
-"""The backoff for resending news: `_RETRY_SHARE` of its age, which counts as at least `_RETRY_S`.
+"""The backoff for resending a message: ``_RETRY_SHARE * max(age of the message, _RETRY_S)``.
 
 That makes at most 14 attempts a day. They must be few, because a URL may report a failure although some of
 its recipients have the message.
@@ -73,7 +73,7 @@ class Alert:
     total: int = 0
     """The size of the whole set, such as the dead letters, whose sample gave ``count``."""
     read: int = 0
-    """The size of the sample: how many of the ``total`` tasks were read."""
+    """The number of tasks in the sample that gave ``count``."""
 
     @property
     def subject(self) -> tuple[str, ...]:
@@ -82,7 +82,7 @@ class Alert:
 
     @property
     def name(self) -> tuple[str, ...]:
-        """The code and the subject, which identify the problem from one pass to the next."""
+        """The problem's identity from one pass to the next: its code, queue, kind, host and pool."""
         return row_of(self.code).same_as or self.code, *self.subject
 
     def can_become(self, other: Alert) -> bool:
@@ -115,24 +115,24 @@ class Entry:
 
     alert: Alert
     at: float
-    """When the ``news`` arose; without news, when the problem was first seen."""
+    """When the latest message about the problem was created; until then, when it was first seen."""
     news: News | None = None
-    """The latest news of the problem, whether or not it was delivered; None until it is reported."""
+    """The type of the latest message, such as "New", even if undelivered; None before the first."""
     count: int = 0
-    """The problem's `estimate` of affected tasks when the news arose."""
+    """The estimated number of affected tasks at the time of the latest message."""
     missed: int = 0
     """How many passes in a row have not found the problem."""
     untold: list[int] = field(default_factory=list)
-    """The positions of the URLs that have not accepted the news yet."""
+    """The URLs that have not accepted the latest message yet, as positions in ``alerts.to``."""
     total: int = 0
-    """The problem's `Alert.total` when the news arose."""
+    """The size of the sampled set, such as the dead letters, at the time of the latest message."""
     first_seen_at: float = 0.0
     """When the problem's latest occurrence began."""
     last_seen_at: float = 0.0
     returns: int = 0
     """How many times in a row the problem has begun again soon after its end."""
     retry_at: float = 0.0
-    """When the news is next sent to the URLs that have not accepted it."""
+    """When the latest message is next sent to the URLs that have not accepted it."""
     longest_s: float = 0.0
     """The length of the problem's longest earlier occurrence, since it became recurring."""
 
@@ -155,11 +155,9 @@ class Entry:
 
     @property
     def estimate(self) -> int:
-        """The estimated number of tasks that have the problem.
-
-        If the set is larger than the sample, the problem is assumed to have the same share of the set's
-        growth as it has of the sample.
-        """
+        """The estimated number of tasks that have the problem, including those beyond the sample."""
+        # The sampled set may have grown since the latest message. Assume that the problem is as frequent
+        # among the added tasks as it is in the sample.
         alert = self.alert
         if alert.total <= alert.read or not alert.read or not self.is_open:
             return alert.count
@@ -167,7 +165,7 @@ class Entry:
         return max(alert.count, round(self.count + share * (alert.total - self.total)))
 
     def is_due(self, now: float) -> bool:
-        """Whether the news may be sent now to the URLs that have not accepted it."""
+        """Whether the latest message may be sent now to the URLs that have not accepted it."""
         return not self.at <= now < self.retry_at  # the clock may have been set back
 
 
@@ -176,14 +174,14 @@ class Ending:
     """A problem that has ended recently."""
 
     name: tuple[str, ...]
-    """The problem's `Alert.name`: the code, the queue, and the rest of its subject."""
+    """The problem's `Alert.name`: its code, queue, kind, host and pool."""
     at: float
     returns: int
 
 
 @dataclass(slots=True)
 class Ledger:
-    """The current problems, and the ended problems whose end some URL has yet to receive."""
+    """The current problems, and the ended problems whose "Ended" message is not fully delivered yet."""
 
     entries: list[Entry] = field(default_factory=list)
     endings: list[Ending] = field(default_factory=list)
@@ -211,10 +209,8 @@ class Ledger:
         self.entries = [entry for name, entry in entries.items() if name in found or _is_needed(entry, now)]
 
     def _note_absence(self, entry: Entry, present: Collection[Entry], now: float, urls: int) -> None:
-        """Counts a pass that has not found a problem, and ends the problem if it stays absent.
-
-        The end causes no message if the problem was a one-time event, or has turned into a related problem.
-        """
+        """Records that a pass has not found a problem, and ends the problem if it stays absent."""
+        # No "Ended" message is sent for a one-time event, or if the problem goes on in a later form.
         entry.missed += 1
         entry.last_seen_at = entry.last_seen_at or now  # version 1.2 does not store it
         if entry.missed < ENDED_AFTER or (entry.is_recurring and now - entry.last_seen_at < _CALM_S):
@@ -245,16 +241,14 @@ class Ledger:
         self.entries = [entry for entry in self.entries if entry.alert.code not in codes]
 
     def without_queues(self) -> Ledger:
-        """Returns a ledger with only the problems of the server and the daemons, up to `_MAX_GENERAL`.
-
-        Unlike the problems of queues, they outlast a loss of Redis's data.
-        """
+        """Returns a ledger with only the problems of the server and the daemons, up to `_MAX_GENERAL`."""
+        # A loss of Redis's data ends the problems of queues, but not these.
         entries = [entry for entry in self.entries if not entry.alert.queue]
         endings = [ending for ending in self.endings if not any(ending.name[1:2])]
         return Ledger(entries[:_MAX_GENERAL], endings[:_MAX_GENERAL])
 
     def due(self, now: float) -> dict[int, list[Entry]]:
-        """Returns the entries whose news must be sent now, keyed by the position of the URL."""
+        """Returns the entries to send now to each URL, keyed by the URL's position in ``alerts.to``."""
         due: dict[int, list[Entry]] = {}
         for entry in self.entries:
             if entry.is_due(now):
@@ -263,7 +257,10 @@ class Ledger:
         return due
 
     def note_sent(self, accepted: Collection[int], now: float) -> None:
-        """Records that the `due` news was sent, and which URLs have accepted it."""
+        """Records that the due messages were sent, and schedules retries for those that were refused.
+
+        ``accepted`` has the positions in ``alerts.to`` of the URLs that have accepted their message.
+        """
         for entry in self.entries:
             if entry.is_due(now):
                 entry.untold = [url for url in entry.untold if url not in accepted]
@@ -274,12 +271,12 @@ class Ledger:
 
     @property
     def untold(self) -> set[int]:
-        """The positions of the URLs that have yet to accept some news."""
+        """The URLs that have undelivered messages, as positions in ``alerts.to``."""
         return {url for entry in self.entries for url in entry.untold}
 
 
 def _news(entry: Entry, sighting: Sighting) -> News | None:
-    """Updates the entry of a problem that was found, and returns the news to send, if any."""
+    """Updates the entry of a problem that was found; returns "New" or "Still" if a message is due."""
     if entry.is_recurring and entry.missed >= ENDED_AFTER:
         entry.longest_s = max(entry.longest_s, entry.last_seen_at - entry.first_seen_at)
         entry.first_seen_at = sighting.at

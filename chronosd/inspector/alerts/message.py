@@ -16,7 +16,7 @@ from chronosd.wording import counted, shortened
 _MAX_NAME = 100
 
 _MARKUP = re.compile(r"[!-,;-@\[-^`{-~]|(?<![^\W_])[_:]|[_:](?![^\W_])")
-"""The punctuation of ASCII, except ``-./``, and ``_`` and ``:`` within a word."""
+"""Matches ASCII punctuation other than ``-./``. It matches ``_`` and ``:`` only if they are not in a word."""
 _TO_FULL_WIDTH = 0xFEE0
 
 

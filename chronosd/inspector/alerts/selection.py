@@ -63,10 +63,8 @@ def own_alerts(measures: DaemonStatus, name_of: NameOf) -> list[Alert]:
 
 
 def failed_pass_of(daemon: str) -> Alert:
-    """Returns the alert that says that a daemon's passes fail.
-
-    Both that daemon and the sender may find this problem.
-    """
+    """Returns the alert that says that a daemon's checks for alerts fail."""
+    # Both the failing daemon and the daemon that sends the alerts may find this problem.
     return Alert("alerts-failed", host=daemon.rpartition("-")[0])
 
 
@@ -168,9 +166,9 @@ def _alert_of(finding: Finding) -> Alert:
 
 
 def _with_total(namespace: Namespace, alert: Alert) -> Operation[Alert]:
-    """Returns an alert with its ``total`` and ``read`` filled in, if its count comes from a sample.
+    """Adds the sizes of the sample and of the whole set to an alert whose count comes from a sample.
 
-    They let the ledger notice growth beyond the sample.
+    With them, the ledger notices that a problem grows even after it has filled the sample.
     """
     state = row_of(alert.code).counted_in
     if state is None:

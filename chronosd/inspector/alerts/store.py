@@ -64,7 +64,7 @@ def take_alerts(
 
 
 def store_ledger(namespace: Namespace, ledger: Ledger) -> Command[Any]:
-    """Replaces the stored ledger. Only the sender may call this."""
+    """Replaces the stored ledger. Only the daemon that sends the alerts may call this."""
     return redis_command("HSET", namespace.alerts, "ledger", orjson.dumps(ledger))
 
 

@@ -35,9 +35,9 @@ from chronosd.ipc.control_client import DaemonStatus
 BACKUP_DELAY_S = 900.0
 """How long an outage of Redis lasts before the backup sender reports it too."""
 _FAILURE_DELAYS_S = {"sender": 0.0, "backup": BACKUP_DELAY_S, "other": 3600.0}
-"""How long a daemon's passes must fail before it reports that itself, keyed by its role.
+"""How long a daemon's passes must fail before it sends an alert about them, keyed by `_Memory.role`.
 
-Even an ordinary daemon does so in the end, because the sender may be gone.
+Even a daemon with the role "other" reports a fault of its own in the end, because the sender may be gone.
 """
 
 _OUTAGE, _REFUSAL, _FAILED = "daemon-without-redis", "daemon-refused", "alerts-failed"
@@ -50,23 +50,24 @@ class _Memory:
     """What a daemon remembers from one pass to the next."""
 
     role: Literal["sender", "backup", "other"] = "sender"
-    """The daemon's role in its last pass that reached Redis.
+    """Whether the daemon sends the alerts, is the sender's backup, or neither.
 
-    Before the first such pass it acts as the sender, because a duplicate message is better than none.
+    Until a pass has reached Redis, a daemon acts as the sender, because a duplicate is better than no
+    message.
     """
     outage_since: float | None = None
     """Since when the daemon's passes have been failing, for any reason."""
     outage: Ledger = field(default_factory=Ledger)
     """The ledger of what this daemon has reported about its failing passes."""
     general: Ledger = field(default_factory=Ledger)
-    """A copy of the shared ledger's problems that concern no queue, in case Redis loses its data.
+    """The problems of the server and the daemons, copied from the ledger in Redis.
 
-    Without the copy, each flush would repeat their messages.
+    The copy keeps them from being reported again if Redis loses its data.
     """
     refusals: dict[int, str] = field(default_factory=dict)
     """The reason why each URL has last refused a message, keyed by the URL's position."""
     untold: list[int] = field(default_factory=list)
-    """`Ledger.untold` of the shared ledger, as of the last pass with Redis."""
+    """The positions in ``alerts.to`` of the URLs with undelivered messages, as last read from Redis."""
     has_valid_urls: bool = False
 
 
@@ -151,7 +152,10 @@ class _Pass:
         )
 
     def _use_redis(self, inspector: Inspector) -> None:
-        """Stores this daemon's own problems. The sender also reports all problems. Raises BrokerError."""
+        """Stores this daemon's problems in Redis, and sends all alerts if this daemon is the sender.
+
+        Raises BrokerError.
+        """
         runner, namespace, name = inspector.core.sender.runner, inspector.core.namespace, self._name
         daemons = runner.drive(if_reachable(namespace, with_vanished(namespace))) or ()
         running = [daemon.name for daemon in daemons if daemon.state != "vanished"]
@@ -173,7 +177,7 @@ class _Pass:
         self._memory.general = shared.ledger.without_queues()
 
     def _gone(self, shared: Shared, running: Sequence[str]) -> list[str]:
-        """Returns the daemons in the hash of alerts that have ended, or have turned alerts off."""
+        """Returns the names in ``shared.daemons`` whose daemons have ended, or have turned alerts off."""
         knows_daemons = self._name in running  # after an outage, the list is incomplete until they reconnect
         return [
             name
@@ -182,10 +186,8 @@ class _Pass:
         ]
 
     def _report(self, inspector: Inspector, shared: Shared, daemons: Sequence[Daemon]) -> None:
-        """Examines Redis as the sender, sends the news of all problems, and stores the ledger.
-
-        The ledger is stored last, so a crash may repeat a message, but loses none.
-        """
+        """Finds the problems of all queues and daemons, sends the due alerts, and stores the ledger."""
+        # The ledger is stored last, so a crash may repeat a message, but loses none.
         runner, namespace = inspector.core.sender.runner, inspector.core.namespace
         expected = Expected.of(self._config)
         findings = inspector.examine(expected=expected).findings
@@ -210,7 +212,7 @@ class _Pass:
         self._tell(memory.outage, sightings, now, is_partial=bool(pass_failure) and not sightings)
 
     def _tell(self, ledger: Ledger, sightings: Iterable[Sighting], now: float, *, is_partial: bool) -> None:
-        """Updates a ledger with the sightings, and sends the news that is due."""
+        """Updates a ledger with the problems that a pass has found, and sends the messages that are due."""
         ignored = self._alerts.ignore
         ledger.forget(ignored)
         heeded = [seen for seen in sightings if seen.alert.code not in ignored]

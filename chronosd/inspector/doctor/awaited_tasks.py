@@ -12,7 +12,10 @@ from chronosd.inspector.doctor.finding import Finding
 from chronosd.inspector.waiting import end_wait_for
 
 _OUTAGE_S = 300.0
-"""A daemon's wait for a task is an error beyond this time, as in the supplied Prometheus rule."""
+"""A task that delays a reload or a worker's replacement for longer than this is an error.
+
+The supplied Prometheus rule has the same limit.
+"""
 
 
 def awaited_findings(status: Mapping[str, Any]) -> list[Finding]:

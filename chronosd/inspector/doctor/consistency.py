@@ -43,10 +43,10 @@ from chronosd.inspector.doctor.tasks import unknown_kinds
 from chronosd.task import FINAL_SETS, SET_STATES, WAITING_SETS, State
 
 _UNSTARTED_S = 20.0
-"""A fetched entry that has not been started after this time has no worker.
+"""An entry that was fetched this long ago, but has not started, is reported as abandoned.
 
-A blocking read delivers a task before its worker marks it as started. If the worker never got the reply, its
-heartbeat requeues the task after 5 s.
+A shorter wait is normal. A blocking read delivers a task before it is marked as started, and if the reply is
+lost, the worker's heartbeat requeues the task after 5 s.
 """
 
 _GO_CONSUMER = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -122,8 +122,9 @@ def read_locations(
     """Reads the `Facts` of up to 500 tasks atomically.
 
     Args:
-        ids: for each task, stream entries that may name it; the one in its hash is checked anyway.
-        after: also search the stream's entries after this one for the tasks.
+        ids: the ids of the stream entries to check, keyed by task id. The entry that a task's hash names is
+            checked too.
+        after: an entry's id. If given, all later entries of the stream are searched for the tasks as well.
     """
     args: list[Any] = [GROUP, queue.task_prefix, BATCH_BYTES if with_messages else 0, after]
     for task_id, entries in ids.items():
@@ -308,7 +309,7 @@ class ConsistencyCheck:
         self._entries: dict[str, Entries] = {}
         """The tasks that the stream names and whose hashes have not been read, keyed by queue."""
         self._read: dict[str, set[bytes]] = {}
-        """The tasks whose hashes have been read and which the stream did not name, keyed by queue."""
+        """The ids of tasks that have a hash but were not found in the stream, keyed by queue."""
         self._suspects: dict[str, Entries] = {}
         self._unknown: dict[str, Counter[str]] = {}
         self._found: list[Finding] = []
@@ -346,7 +347,10 @@ class ConsistencyCheck:
                 yield from self._walk_set(queue, state)
 
     def verify(self) -> Operation[None]:
-        """Checks every suspect again, and records a finding if it is still wrong. Raises BrokerError."""
+        """Rechecks the tasks that seemed inconsistent during `walk`, and records findings for them.
+
+        A task that is consistent by now gets no finding. Raises BrokerError.
+        """
         suspects, self._suspects = self._suspects, {}
         for name, entries in suspects.items():
             queue = self._queues[name]

@@ -29,7 +29,7 @@ class _Task(NamedTuple):
 
 
 class _Lead(NamedTuple):
-    """The tasks that block a child, and the children for which those tasks wait in turn."""
+    """One step of the search for a deadlock: the tasks that block a child, and their own children."""
 
     blockers: list[_Task]
     children: dict[str, _Task]
@@ -99,10 +99,10 @@ def _read_lead(namespace: Namespace, root: str, near: str) -> Operation[_Lead]:
 
 
 def _blockers(namespace: Namespace, root: str, near: str) -> Operation[list[_Task]]:
-    """Returns the tasks that keep a child from finishing.
+    """Returns the tasks in the state ``retry`` that keep a child workflow from finishing.
 
-    These are the child's own tasks in the state ``retry``, and the tasks in that state that hold the ordered
-    keys of its pending tasks.
+    Such a task either belongs to the child, or holds an ordered key that a pending task of the child needs.
+    ``root`` is the child's id, and ``near`` a queue in which to look for its record.
     """
     if (record := (yield from find_record(namespace, root, [near]))) is None:
         return []

@@ -25,7 +25,7 @@ The supplied Prometheus rules have the same limit, and the same `_MANY_CRASHES`.
 
 
 def check_incidents(daemons: Sequence[Daemon]) -> list[Finding]:
-    """Returns findings about the server and the queues, from the combined counts of all daemons."""
+    """Returns findings about incidents that the daemons have counted, such as discarded tasks."""
     running = [daemon for daemon in daemons if daemon.state != "vanished"]
     return [
         *_data_lost(running),

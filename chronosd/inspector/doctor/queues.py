@@ -58,7 +58,10 @@ It gives a daemon time to fetch after it has started, or has created the queue's
 """
 
 _FOLLOW_UP_LATE_S = 3 * KEPT_S
-"""The age at which a follow-up's record is late; a daemon that keeps up deletes it long before."""
+"""On a cluster, a follow-up for another node is late if it is still stored after this time.
+
+A daemon that keeps up has delivered and deleted it long before.
+"""
 
 
 def check_queue(queue: QueueKeys, expected: Expected) -> Operation[list[Finding]]:
@@ -265,9 +268,9 @@ def _in_set(queue: QueueKeys, state: State, late: int, far: int, late_s: float) 
 def check_service(
     queue: QueueKeys, expected: Expected, pauses: PauseLog | None = None
 ) -> Operation[list[Finding]]:
-    """Checks whether a queue is paused, unserved or behind, and which workers are silent or chronos-go.
+    """Checks whether a queue is paused, unserved or behind.
 
-    Raises BrokerError.
+    It also reports silent workers, and servers of chronos-go that share the queue. Raises BrokerError.
     """
     details = yield from queue_details(queue, expected.recover_min_idle_s or SILENT_S)
     stats, consumers = details.stats, details.consumers
@@ -357,7 +360,7 @@ class PauseLog:
 
     @staticmethod
     def _read(queue: QueueKeys) -> Operation[dict[str, Action]]:
-        """The newest pause of each queue in this queue's namespace."""
+        """Reads the latest "queue pause" of every queue from the log of actions, keyed by queue name."""
         (actions,) = yield [read_actions(queue.namespace, KEPT)]
         if isinstance(actions, BrokerError):  # the Redis user may lack the permission to read them
             return {}
@@ -428,9 +431,10 @@ def _silent(consumer: Consumer, expected: Expected) -> Finding:
 
 
 def check_follow_ups(queue: QueueKeys) -> Operation[list[Finding]]:
-    """Returns a finding if a queue's records of follow-ups for other cluster nodes are late.
+    """Returns a finding if daemons are late in processing a queue's follow-ups for other cluster nodes.
 
-    It is an error if a sampled record has not been delivered, and otherwise a warning. Raises BrokerError.
+    The finding is an error if a sampled follow-up is undelivered, and a warning if they only await deletion.
+    Raises BrokerError.
     """
     try:
         page = yield from send(read_follow_ups(queue, "0"))

@@ -63,7 +63,7 @@ class Holder:
 
     @property
     def may_hang(self) -> bool:
-        """Whether the kind's tasks time out or run for long, so that further slots might fill up too."""
+        """Whether the kind's tasks seem to hang: they time out, or half have run for over `LONG_S`."""
         return bool(self.timeout_error) or self.running_s > LONG_S
 
     @property
@@ -123,10 +123,11 @@ class SlotCheck:
 
 
 def with_hang_advice(queue: QueueKeys, kind: str, reason: WaitReason) -> Operation[WaitReason]:
-    """Returns the reason why a task waits, with a changed remedy if its kind seems to hang.
+    """Returns the reason why a task waits, with advice about hanging tasks if its kind seems to hang.
 
-    That concerns only waits for a ``max_in_flight``, since a higher limit might then fill up too.
+    Only a reason about ``max_in_flight`` is changed.
     """
+    # The usual remedy is a higher limit, but hanging tasks would fill the added slots too.
     if reason.code not in AT_LIMIT:
         return reason
     holder = yield from _holder(queue, kind, (yield from _active(queue)))
@@ -154,7 +155,7 @@ def held_slots(holder: Holder, total: int, waiting: QueueKeys) -> str:
 
 
 def holds_up_others(holder: Holder, waiting: QueueKeys) -> Operation[bool]:
-    """Whether a queue has pending tasks that a limit for the kind would let start."""
+    """Whether the queue ``waiting`` has pending tasks other than those of the kind that holds the slots."""
     if holder.queue.name != waiting.name:
         return True
     return any(task.kind != holder.kind for task in (yield from _pending(waiting)))

@@ -133,8 +133,8 @@ def _holder(task: ListedTask, daemon: Daemon) -> DaemonWorker | None:
 def _daemon_and_worker(consumer: str) -> tuple[str, str]:
     """Splits a consumer name into the daemon's name and the worker's index.
 
-    For example, ``web1-3f2a9c10-0.4`` is worker 0 of the daemon ``web1-3f2a9c10``, in generation 4. A UUID is
-    a consumer of chronos-go.
+    For example, ``web1-3f2a9c10-0.4`` gives ``("web1-3f2a9c10", "0")``. A UUID, as chronos-go uses it, gives
+    "chronos-go" and the UUID's first eight characters.
     """
     try:
         UUID(consumer)

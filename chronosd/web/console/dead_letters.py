@@ -23,28 +23,34 @@ class DeadLetterGroup:
     """The dead letters of one reason or cause, as they were when they were read."""
 
     key: str
-    """The group's id in the page. Unlike ``reason``, it stays the same when dead letters are added."""
+    """The group's id in the page, which stays the same when new dead letters change its error pattern."""
     queues: tuple[str, ...]
     kinds: tuple[str, ...]
     reason: str
-    """The name that `Inspector.run_all` takes; empty for "other errors"."""
+    """The value for ``reason`` in `Inspector.run_all` that selects the group; empty for "other errors"."""
     pattern: ErrorPattern
     times: tuple[float, ...]
     """When each dead letter was archived, in unix seconds, in ascending order."""
     samples: tuple[Sample, ...] = ()
     """A few of the group's dead letters, the newest first."""
     differences: tuple[tuple[tuple[str, int], ...], ...] = ()
-    """For each position where the errors differ, the words found there and how often."""
+    """The (word, count) pairs for each word that differs among the group's error messages."""
     by_kind: tuple[tuple[str, int], ...] = ()
-    """For a cause with several reasons: the number of dead letters of each kind, the highest first."""
+    """The (kind, count) pairs of the dead letters, highest first; empty for a group of one reason."""
     by_queue: tuple[tuple[str, int], ...] = ()
-    """For a cause with several reasons: the number of dead letters in each queue, the highest first."""
+    """The (queue, count) pairs of the dead letters, highest first; empty for a group of one reason."""
     unread_until: float = 0.0
-    """For a reason: the unix time before which its queue has unread dead letters, or 0 if it has none."""
+    """The unix time back to which the queue's dead letters were read, if older ones were skipped.
+
+    It is 0 otherwise, and for a group of several reasons.
+    """
     failure_times: tuple[float, ...] = ()
-    """The ``times`` of the dead letters that are not decisions. Bulk reruns leave out decisions."""
+    """When each plain failure was archived. Bulk reruns leave out the other dead letters."""
     compensated_times: tuple[float, ...] = ()
-    """The ``times`` of the tasks with the decision ``compensated``, which are reported as failures too."""
+    """When each task was archived whose handler acted on a step's error and then gave up.
+
+    These tasks have the decision ``compensated``, but count as failures in `reported_since`.
+    """
 
     @property
     def count(self) -> int:
@@ -68,19 +74,19 @@ class DeadLetterGroup:
 
     @property
     def scope(self) -> dict[str, str]:
-        """The fields of a form that select its dead letters."""
+        """The form fields that select this group's dead letters for a bulk action."""
         where = {"queue": self.queues[0]} if len(self.queues) == 1 else {"all_queues": "yes"}
         return {**where, "reason": self.reason}
 
     def reported_since(self, instant: float) -> list[float]:
-        """Returns the times of the failures and compensated tasks that were archived since ``instant``."""
+        """Returns the archiving times since ``instant`` of the dead letters that count as failures."""
         parts = (self.failure_times, self.compensated_times)
         return [at for times in parts for at in times[bisect_left(times, instant) :]]
 
 
 @dataclass(frozen=True, slots=True)
 class DeadLetters:
-    """All groups, and how far the dead letters have been read."""
+    """The newest dead letters of all queues, grouped by error, and how many of them were read."""
 
     groups: tuple[DeadLetterGroup, ...]
     """One group for each reason (queue, kind and error), the largest first."""
@@ -165,16 +171,16 @@ def _of_cause(cause: Cause, alike: Counter[str]) -> DeadLetterGroup:
 
 
 def _key(shape: str, alike: Counter[str]) -> str:
-    """Returns a group's key: a hash of ``shape`` and its number among the groups with that shape.
+    """Returns a stable id for a group. ``shape`` describes what stays the same as the group grows.
 
-    ``alike`` counts the shapes seen so far, and is updated.
+    ``alike`` counts the groups of each shape so far, which keeps their ids distinct. It is updated.
     """
     alike[shape] += 1
     return blake2b(f"{shape} {alike[shape]}".encode("utf-8", "replace"), digest_size=6).hexdigest()
 
 
 def _most(counts: Iterable[tuple[str, int]]) -> tuple[tuple[str, int], ...]:
-    """Replaces the empty word in (word, count) pairs with "others", and moves that pair to the end."""
+    """Prepares (word, count) pairs for display: the catch-all "" becomes "others", and comes last."""
     return tuple(
         sorted(((word or "others", count) for word, count in counts), key=lambda pair: pair[0] == "others")
     )

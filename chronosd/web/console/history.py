@@ -90,13 +90,13 @@ class Part:
 
     at: float
     minutes: float
-    """The number of minutes during which daemons have counted. Counts are divided by it to get rates."""
+    """The number of minutes that the counts cover. Counts are divided by it to get rates."""
     total: HistoryPoint
     points: Sequence[HistoryPoint]
 
     @property
     def ended(self) -> float:
-        """Attempts that have ended per minute."""
+        """The rate of ended attempts, per minute."""
         return self.total.ended.total() / self.minutes
 
     @property
@@ -106,7 +106,7 @@ class Part:
 
     @property
     def has_deployment(self) -> bool:
-        """Whether a daemon has started or reloaded."""
+        """Whether a daemon started or reloaded during this bar's period."""
         return any(point.starts or point.reloads for point in self.points)
 
     def of_kind(self, kind: str) -> KindCounts:
@@ -153,8 +153,8 @@ def charts(live: LiveHistory, now: float) -> list[Chart]:
 def of_kind(live: LiveHistory, kind: str, now: float) -> list[Chart]:
     """Returns a kind's charts of attempts, failed attempts and run time; [] if it has no attempts.
 
-    Each chart's headline is its mean over the whole period. In the first minutes, the two charts of attempts
-    may show totals instead.
+    Each chart's headline is its mean over the whole period. While there are only a few minutes of data, the
+    first two headlines may be totals.
     """
     whole = _part(live, live.points, least_s=1.0)
     total = whole.of_kind(kind)
@@ -234,9 +234,9 @@ def _in_period(part: Part) -> str:
 
 
 def _newest_bar(live: LiveHistory, bars: Sequence[Part]) -> Part | None:
-    """Returns the bar for a chart's headline: the last complete bar, or a later bar with a higher rate.
+    """Returns the bar for a chart's headline; None if no bar's period is over yet.
 
-    Returns None if no bar is complete.
+    This is the latest finished bar, unless an unfinished bar already has a higher rate.
     """
     ended = {point.at for point in live.complete if point.is_known}
     whole = [
@@ -246,11 +246,13 @@ def _newest_bar(live: LiveHistory, bars: Sequence[Part]) -> Part | None:
 
 
 def _newest(live: LiveHistory) -> Part:
-    """Returns the part whose rates count as current: the last complete point, or a busier later point.
+    """Returns the counts that give the current rates: those of the latest finished interval.
 
-    While a complete point exists, the first seconds of a new point are not extrapolated to a rate. Tasks come
-    in bursts, and daemons of version 0.5 report a minute only after its end.
+    An unfinished interval is used if it is already busier, or if none has finished.
     """
+    # While a complete point exists, the first seconds of a new point are not extrapolated to a rate. That
+    # would mislead, because tasks come in bursts, and daemons of version 0.5 report a minute only after its
+    # end.
     whole = [point for point in live.complete if point.is_known and point.at >= live.began_at]
     if not whole:
         return _part(live, live.points, least_s=1.0)
@@ -259,7 +261,10 @@ def _newest(live: LiveHistory) -> Part:
 
 
 def _together(live: LiveHistory, most: int) -> list[Part]:
-    """Combines the points into at most ``most`` equal parts. Drops the oldest points that are left over."""
+    """Divides the time series into at most ``most`` bars of equal length.
+
+    Drops the oldest leftover points.
+    """
     points = live.points
     size = -(-len(points) // most) or 1
     starts = range(len(points) % size, len(points), size)
@@ -267,10 +272,8 @@ def _together(live: LiveHistory, most: int) -> list[Part]:
 
 
 def _part(live: LiveHistory, points: Sequence[HistoryPoint], least_s: float = 60.0) -> Part:
-    """Sums points into a `Part`, whose rates are computed over at least ``least_s`` seconds.
-
-    With the default, less than a minute is not extrapolated, so the newest bar grows as attempts end.
-    """
+    """Sums points of the time series into one bar, whose rates are computed over at least ``least_s``."""
+    # With the default, less than a minute is not extrapolated, so the newest bar grows as attempts end.
     ended: Counter[str] = Counter()
     failed: Counter[str] = Counter()
     waits: Counter[float] = Counter()

@@ -45,12 +45,12 @@ class KindRow:
     """
     p99_s: float | None
     change: Change | None = None
-    """How the kind changed with the deployment.
+    """The kind's run times and failures before and after the deployment that the page shows.
 
     None without a deployment, or if there are too few attempts before or after it.
     """
     stopped_after: int = 0
-    """The number of attempts before the deployment if the kind has not run since, otherwise 0."""
+    """If the kind has stopped running since the page's deployment, its attempts before that; otherwise 0."""
 
 
 _COLUMNS: Columns[KindRow] = {

@@ -29,10 +29,11 @@ DELETE = "delete-original"
 _OPTION = "option-"
 """The prefix of the field names for options that the kind normally computes from the arguments.
 
-Without it, a field named ``key`` would be logged, and its value may contain an argument.
+The console logs a form field named ``key``. The prefix keeps a computed key, which may contain an argument,
+out of the log.
 """
 _KEPT_KEY = "kept-key"
-"""The name of a hidden field with the original task's key, if that key was passed explicitly.
+"""The name of the hidden field that has the key of a task being copied, unless its kind computes the key.
 
 The field's value is only displayed. The copy gets its key from the stored task, not from the form.
 """
@@ -108,12 +109,12 @@ def _original(inspector: Inspector, form: Form) -> TaskDetails:
 
 
 def _kept_key(inspector: Inspector, form: Form, listed: ListedKind) -> str:
-    """Returns the key of the task that is being copied.
+    """Returns the key of the task that is being copied; "" if that task is gone.
 
-    If the original is gone, returns "" when that is harmless, as when an earlier submission of this form has
-    deleted it. Otherwise raises InvalidTask: the copy would lose its key, or could repeat the work of a dead
-    letter that has succeeded or that another operator has replaced.
+    Raises InvalidTask if the task is gone, and the copy would lose its key or might repeat its work.
     """
+    # A dead letter may be gone because it was rerun and has succeeded, or another operator has replaced it.
+    # Its absence is harmless if an earlier submission of this form has enqueued the copy.
     try:
         return _original(inspector, form).key
     except TaskNotFound:

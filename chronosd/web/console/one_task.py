@@ -97,11 +97,8 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
 
 
 def _is_shown_elsewhere(reason: WaitReason, task: TaskDetails) -> bool:
-    """Whether the page already shows this reason for waiting, in its heading or its list of steps.
-
-    A reason whose remedy reruns the task is not redundant, because the list of steps has no remedy for a lost
-    child.
-    """
+    """Whether the page already shows this reason for waiting, in its heading or its list of steps."""
+    # The list of steps lacks the advice to rerun a task whose child is gone, so that reason is kept.
     if reason.code == "subtask":
         return command("task run", task.queue, task.id) not in reason.remedy
     return reason.code in ("not-due", "signal", "sleep")

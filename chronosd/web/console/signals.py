@@ -9,7 +9,10 @@ from chronosd.web.console.forms import Form
 
 
 def send(inspector: Inspector, form: Form) -> None:
-    """Sends the form's JSON value as a signal. Raises ChronosError if the task is no longer in that wait."""
+    """Sends the form's JSON value as a signal to the task that the form names.
+
+    Raises ChronosError if the task has left the wait for which the form was shown.
+    """
     queue, task_id = form.get("queue"), form.get("task")
     value = form.json("value")
     if form.get("version") and inspector.task_versions(queue, [task_id]) != [form.get("version")]:

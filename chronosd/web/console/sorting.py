@@ -28,7 +28,7 @@ class Table(Generic[Sortable]):
     filter: str
     hours: str
     at: str = ""
-    """The query parameter ``at``: the time of the deployment that the page Kinds compares with."""
+    """The query parameter ``at``: a unix time that selects a deployment on the page Kinds."""
 
     def link(self, **changes: str) -> str:
         """Returns the query string of the current page, with some parameters changed."""

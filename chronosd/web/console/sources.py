@@ -59,9 +59,9 @@ _BACKLOG_S = 10.0
 _HISTORY_S = 2.5
 """How long the charts' data is cached. Daemons add to it every 5 s."""
 _STALE_S = 10.0
-"""How overdue a cached value may be before a page waits for a fresh one.
+"""If a cached value's refresh is overdue by more than this, a page waits for a fresh value.
 
-A value becomes this overdue only while no page requests it, and must not then be shown as current.
+That happens only after a time without requests, when the old value would be misleading.
 """
 
 SPANS = {"1": 3600, "3": 3 * 3600, "24": 86_400, "168": 7 * 86_400}
@@ -178,13 +178,13 @@ class Recent(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """What the daemons of this host report."""
+    """The doctor's findings about the daemons of this host, and the kinds that those daemons handle."""
 
     findings: list[Finding]
     kinds: list[str] | None
     """The kinds that have a handler; None if no daemon has answered."""
     stacks_at: float
-    """When the stacks in the findings were requested; monotonic."""
+    """When the stack traces of stuck tasks were last requested from the daemons, in monotonic seconds."""
     names: list[str]
     """The daemons that the findings cover."""
 
@@ -204,7 +204,7 @@ class Sources:
         self.shared_status = shared_status
         self.config = spec.config
         self.listed_kinds = list(spec.config.http.enqueue) if spec.config.http else []
-        """The kinds that the role operate may enqueue."""
+        """The kinds that console users with the role ``operate`` may enqueue."""
         self._ahead_s = 0.0
         """How many seconds the Redis server's clock is ahead of this host's."""
         self.ask = Asker(_inspector_of(spec))
@@ -230,7 +230,7 @@ class Sources:
         )
         self._backlogs: dict[str, Recent[Backlog]] = {}
         self.last_records: Searches = {}
-        """The state of the history searches of the page Schedules, which its next request continues."""
+        """The progress of searching the history for schedules' tasks, kept between page requests."""
         self.jobs = Jobs(self.ask.inspector, self.outdate)
 
     def now(self) -> float:
@@ -264,9 +264,9 @@ class Sources:
         return stats
 
     async def backlog(self, stats: QueueStats) -> Backlog | None:
-        """Returns a queue's backlog: samples of its oldest and newest tasks, and their arrival rate.
+        """Returns samples of a queue's oldest and newest pending tasks, and their arrival rate.
 
-        Returns None if the queue is not behind, or if the backlog has not been read yet.
+        Returns None if no pending task has waited for `BEHIND_S`, or if the samples have not been read yet.
         """
         if (stats.oldest_pending_s or 0.0) < BEHIND_S:
             self._backlogs.pop(stats.queue, None)
