@@ -49,7 +49,7 @@ def check_tables(
     """A Django system check that warns of a missing outbox table.
 
     It warns only of the default database, and of other databases that Django has migrated. It skips a
-    database that does not answer, and does nothing during ``manage.py migrate``.
+    database that a router excludes or that does not answer, and does nothing during ``manage.py migrate``.
     """
     # This is not registered as a database check, because `manage.py check` skips those without `--database`.
     # It must run, because a missing table in the default database fails every transaction that enqueues a
@@ -74,6 +74,8 @@ def _effect_of_missing_table(alias: str) -> str:
 
 
 def _lacks_table(alias: str) -> bool:
+    if alias != DEFAULT_DB_ALIAS and alias not in _aliases():
+        return False  # a router forbids the table, so no migration would create it
     try:
         tables = connections[alias].introspection.table_names()
     except DatabaseError:

@@ -38,6 +38,24 @@ def test_the_check_names_the_effect_of_a_missing_table_in_each_database(python: 
     assert "'archive' has no table chronosd_outbox, so a crash after a commit can lose" in warnings
 
 
+ROUTER = """
+class Router:
+    def allow_migrate(self, db, app_label, **hints):
+        return db == "default" or app_label != "chronosd"
+
+DATABASE_ROUTERS = [Router()]
+"""
+
+
+def test_the_check_accepts_a_database_that_a_router_keeps_the_table_out_of(python, tmp_path: Path) -> None:
+    settings = tmp_path / "settings.py"
+    settings.write_text(settings.read_text() + ROUTER)
+    for alias in ("default", "archive"):
+        python("-m", "django", "migrate", "-v0", "--database", alias)
+    assert "no issues" in python("-m", "django", "check")
+    assert "no issues" in python("-m", "django", "check", "--database", "archive")
+
+
 def test_twenty_rows_saved_without_redis_have_their_tasks_when_it_is_back(
     python: Callable[..., str],
     daemon: Callable[..., Daemon],
