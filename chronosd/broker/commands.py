@@ -119,7 +119,7 @@ class Need(Enum):
     PARTIAL = auto()
     """Marks a Redis command whose failure only makes a result incomplete, as in a listing of queues.
 
-    Such commands share one timeout for an unresponsive cluster node, however many round trips they take.
+    Once a cluster node has been unresponsive for the client's timeout, such commands stop waiting for it.
     """
     OPTIONAL = auto()
     """Marks a Redis command that may go unanswered: the client does not wait for a stalled cluster node."""
@@ -286,10 +286,9 @@ Procedure = Generator[list[Command[Any]] | Attempt, list[Any], T]
 class Confirm:
     """The replicas and disks that must have a write before it counts as successful.
 
-    The server confirms with WAIT or WAITAOF, which cover only writes from the same connection. A script that
-    is resent on a new connection must therefore write something, even if its first execution did all the
-    work. Writes reach replicas and disks in order, so confirming the second execution also confirms the
-    first.
+    The server confirms with WAIT or WAITAOF, which cover only writes from the same connection. A resent
+    script may use a new connection, so it must write something even if it has no work left. Writes reach
+    replicas and disks in order, so confirming that write also confirms the original write.
     """
 
     replicas: int = 0

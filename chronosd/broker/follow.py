@@ -101,7 +101,7 @@ class MemberDone:
     result: bytes
     """The member's result, as base64 of its JSON; empty if the member returned nothing."""
     then: Sequence[NextTask] = ()
-    """The ``on_dead_letter`` task for the group's callback, in case the members' results are too long."""
+    """The ``on_dead_letter`` task to enqueue if overlong results make the group archive its callback."""
 
     @property
     def words(self) -> tuple[Any, ...]:
@@ -117,9 +117,15 @@ class GroupBegins:
 
     group: GroupSpec
     members: Sequence[tuple[TaskAddress, bytes]]
-    """For each member of the group, a pair: where to enqueue it, and the unshared start of its message."""
+    """For each member of the group, a pair: where to enqueue it, and the first part of its message.
+
+    The rest of the message is the same for all members, apart from the member's index.
+    """
     before_index: bytes
-    """The JSON text that all members' messages share, from ``"chain_id":`` to ``"group_index":``."""
+    """The part of a member's JSON message between the member's own fields and its index in the group.
+
+    It is the same for all members, and runs from ``"chain_id":`` to ``"group_index":``.
+    """
     after_index: bytes
 
     @property

@@ -38,10 +38,9 @@ class _Call:
 
 
 def _most_calls(unsent: Sequence[_Call]) -> int:
-    """Returns how many waiting enqueue calls may share the next round trip.
-
-    Tasks with a key or a debounce must keep their order, so they limit it to one Redis command.
-    """
+    """Returns how many waiting enqueue calls may share the next round trip."""
+    # Tasks with a key or a debounce must keep their order. If there are any, send only as many calls as fit
+    # into one Redis command.
     flows = [call.draft.new.flow for call in unsent[:_MAX_CALLS]] if len(unsent) > BATCH else ()
     return BATCH if any([flow.is_ordered for flow in flows if flow]) else _MAX_CALLS
 
@@ -70,7 +69,7 @@ class Batcher:
         )
         self._runner = self._new_runner()
         self._writers: list[AsyncRunner] = []
-        """The idle runners for writes that wait for a confirmation, each with a dedicated connection."""
+        """Idle runners, each with its own connection. A write uses one if it needs a confirmation."""
         self._writing = asyncio.Semaphore(self._runner.target.max_connections or MAX_CONFIRMING)
         self._is_cluster = given.drafter.namespace.is_cluster
         self._unsent: defaultdict[str, list[_Call]] = defaultdict(list)

@@ -19,9 +19,9 @@ from chronosd.errors import BrokerError, BrokerUnavailable
 T = TypeVar("T")
 
 _SHARE, _CROWDED_SHARE = 0.05, 0.5
-"""The pause between polls of Redis, as a share of the time waited so far.
+"""The normal and the longest pause between polls of Redis, as fractions of the time waited so far.
 
-The second share is the maximum while the process exceeds `_COMMANDS_PER_S`.
+Pauses grow beyond the normal length while the process sends too many polls per second.
 """
 
 _COMMANDS_PER_S = 1_000

@@ -28,7 +28,8 @@ class TemporaryServer:
 
     Args:
         application_urls: returns the URLs of the application's real server.
-        redirects_urls: always redirect a client, even if one of these URLs was passed to it explicitly.
+        redirects_urls: also redirect a client that was given the real server's URL as an argument. By
+            default, such a client keeps its URL unless the test already uses the temporary server.
     """
 
     current: ClassVar[TemporaryServer | None] = None
@@ -70,9 +71,10 @@ class TemporaryServer:
                     core.close()
 
     def url_for_worker(self, url: str, is_running: Callable[[], bool], *, is_from_file: bool) -> str | None:
-        """Returns the URL of the tests' Redis server if a `Worker`'s ``url`` is the application's; else None.
+        """Returns the URL of the tests' Redis server, for a `Worker` to use instead of ``url``.
 
-        A URL from chronos.yaml (``is_from_file``) counts as the application's. Raises ConfigError.
+        Returns None unless ``url`` points to the application's real server. A URL from chronos.yaml
+        (``is_from_file``) is assumed to. Raises ConfigError.
         """
         if not self._is_application_server(url, is_from_file):
             return None

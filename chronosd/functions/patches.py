@@ -21,9 +21,9 @@ class Redirect(NamedTuple):
     options: Mapping[str, Any]
     """The options of ``f.using(...)``. They apply if a test's mock of ``f.enqueue`` calls the original."""
     task: Task[Any] | None
-    """The running task when the mock of ``enqueue`` was called, if any.
+    """The task that was running when the mock of ``enqueue`` was called, if any.
 
-    The redirect does not apply to other tasks, which a test may run within that call.
+    The mock may run other tasks. `options` does not apply to their calls of ``enqueue``.
     """
 
 
@@ -31,9 +31,10 @@ _redirect: ContextVar[Redirect | None] = ContextVar("chronosd_redirect", default
 
 
 def patched_origin(origins: Sequence[object], method: str) -> object | None:
-    """Finds the function whose mock should get a call such as ``f.using(...).enqueue()``, if any.
+    """Returns the first of ``origins`` on which a test has mocked ``method``; None if there is none.
 
-    ``origins`` are the functions that ``using`` has copied. A mock's own call gets None, to avoid recursion.
+    ``origins`` are the functions from which ``using`` has made a copy. To avoid recursion, the result is also
+    None while that mock is already handling a call.
     """
     for origin in origins:
         if method in vars(origin):
@@ -43,9 +44,10 @@ def patched_origin(origins: Sequence[object], method: str) -> object | None:
 
 @contextmanager
 def redirected(origin: object, method: str, options: Mapping[str, Any]) -> Iterator[Callable[..., Any]]:
-    """Yields a test's mock of a method such as ``origin.enqueue``, for the ``with`` block to call.
+    """Returns a context for forwarding a call such as ``f.using(...).enqueue()`` to a test's mock.
 
-    If the mock then calls the real method, the task is enqueued with ``options``.
+    The context yields the mock of ``origin``'s ``method``. If the mock calls the real method within the
+    context, the task is enqueued with ``options``.
     """
     token = _redirect.set(Redirect(origin, options, running_task.get()))
     try:
@@ -57,7 +59,8 @@ def redirected(origin: object, method: str, options: Mapping[str, Any]) -> Itera
 def options_in_effect(function: object, own: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns a function's enqueue options: normally ``own``.
 
-    If a test's mock of ``f.enqueue`` calls the original, they are those of the caller's ``f.using(...)``.
+    While a test's mock of ``f.enqueue`` handles a call ``f.using(...).enqueue()``, it returns the options of
+    that ``using`` instead. They are thus not lost if the mock calls the real method.
     """
     redirect = _redirect.get() and _redirect_to(function)
     return own if redirect is None else redirect.options

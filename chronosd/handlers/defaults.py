@@ -19,10 +19,10 @@ from typing import Any
 
 
 def workflow_marks(kind: str, payload: bytes, marks: str) -> frozenset[str]:
-    """Returns ``name=checksum`` for each argument that the caller of a workflow's task did not pass.
+    """Returns ``name=checksum`` for each argument of a workflow's task that was left to its default.
 
-    ``marks`` has the names of these arguments, separated by spaces. The checksum covers the task's kind and
-    the argument's value.
+    ``marks`` has the names of these arguments, separated by spaces. The checksum covers the kind and the
+    default value, so that the string does not apply to other calls in the workflow.
     """
     arguments = json.loads(payload) if marks else {}
     names = arguments.keys() & marks.split()
@@ -30,7 +30,7 @@ def workflow_marks(kind: str, payload: bytes, marks: str) -> frozenset[str]:
 
 
 def joined(marks: Iterable[frozenset[str]]) -> str:
-    """Joins the omitted arguments of all tasks in a workflow into one space-separated string."""
+    """Joins the `workflow_marks` of a workflow's tasks into the value of the hash field ``defaults``."""
     return " ".join(sorted(frozenset().union(*marks)))
 
 

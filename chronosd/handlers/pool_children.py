@@ -12,7 +12,7 @@ from collections.abc import Collection
 from typing import Any
 
 LAUNCHERS = ("multiprocessing.popen_forkserver", "multiprocessing.popen_spawn_posix")
-"""The modules of ``multiprocessing`` whose import shows that a ``spawn`` or ``forkserver`` child follows."""
+"""The modules that ``multiprocessing`` imports just before it starts a child without a plain fork."""
 
 # Source code rather than a function, because the child's chronosd may be any version, or missing. If this
 # fails, the child imports from disk.

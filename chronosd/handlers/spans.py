@@ -67,9 +67,10 @@ def _failure(error: BaseException) -> BaseException | None:
 
 
 def _is_asleep() -> bool:
-    """Whether the running attempt has ended early: at a wait, a postponement or an unusable step result.
+    """Whether the running attempt is frozen, as by a wait or by a step result that cannot be stored.
 
-    chronosd may then cancel the handler to unwind it, and a span must not record that as a failure.
+    An interruption, such as a timeout, does not count. chronosd may cancel a frozen handler to unwind it, and
+    a span must not record that as a failure.
     """
     ledger = getattr(getattr(running_task.get(None), "stored", None), "ledger", None)
     return ledger is not None and ledger.suspension.outcome is not None

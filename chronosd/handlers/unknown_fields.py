@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from chronosd.values.written_form import WrittenForm
 
 MAX_WARNINGS = 20
-"""The maximum number of warnings for one kind, after which its tasks are no longer checked."""
+"""The maximum number of unknown fields to warn of for one kind. After that, the checks stop."""
 LONG_BYTES = 16_384
 _LONG_SHARE = 0.03
 """The maximum fraction of time that is spent checking a kind's payloads longer than `LONG_BYTES`.
@@ -59,11 +59,13 @@ class _FieldCheck:
     def __init__(self, handler: Handler, form: WrittenForm) -> None:
         self._kind, self._validate, self._form = handler.kind, handler.validate, form
         self._warned: set[str] = set()
+        # An overlong pattern is replaced with an empty one, which matches no JSON but counts towards the
+        # limit.
         self._patterns: list[bytes] = []
         """Regular expressions that match payloads with the same keys as an already checked payload.
 
         A matching payload needs no check. Only the kind's first `_MAX_PATTERNS` checked payloads get a
-        pattern, which is empty if it would be too long.
+        pattern.
         """
         self._is_checked: Callable[[bytes], object] = lambda _: False
         self._next_long_at = 0.0

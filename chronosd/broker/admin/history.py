@@ -44,7 +44,10 @@ MINUTE_S = 60
 QUARTER_S = 900
 
 _HASHES = {MINUTE_S: (3600, 6 * 3600), QUARTER_S: (86400, 8 * 86400)}
-"""The period that one Redis hash of counts covers, and its retention, keyed by resolution; in seconds."""
+"""Maps the length of a chart's point to (period that one Redis hash covers, retention of that hash).
+
+All three are in seconds.
+"""
 
 _LATE_S = 10
 """The time after a minute's end by which every daemon has written its counts for that minute."""
@@ -333,10 +336,9 @@ def _began_at(hashes: Iterable[Mapping[str, Any]], points: Sequence[HistoryPoint
 
 
 def _counted_until(hashes: Iterable[Mapping[str, Any]], now: float) -> float:
-    """Returns the Unix time up to which daemons have counted attempts in these Redis hashes.
-
-    Idle daemons skip their writes, so the counts are assumed to lag by one announcement interval at most.
-    """
+    """Returns the Unix time up to which the counts of attempts in these Redis hashes are complete."""
+    # An idle daemon writes nothing, so an old last write does not mean that counts are missing. The result is
+    # therefore at most one announcement interval before `now`.
     reports = (float(at) * MINUTE_S for fields in hashes for name, at in fields.items() if name[:3] == "by ")
     return min(max([now - ANNOUNCED_EVERY_S, *reports]), now)
 

@@ -27,11 +27,11 @@ It assumes up to a few hundred short items.
 """
 _RANGES = frozenset(("HGETALL", "HSCAN", "SSCAN", "XPENDING", "XRANGE", "XREVRANGE", "ZRANGE"))
 
+# `read_page` puts the number of tasks at this index - 2, and the maximum length of one message at index + 1.
 _BUDGET_AT = {"list_ready": -3, "list_active": -2, "list_set": -3}
-"""The position of the *budget* among the words of each listing script's command.
+"""For each script that lists tasks, the index of its argument *budget*, counted from the end.
 
-The budget is the number of message bytes that the reply may carry. `read_page` puts the number of tasks two
-words before it, and the maximum length of one message right after it.
+The budget is the number of message bytes that the reply may carry.
 """
 _OF_ONE_TASK = ("read_brief", "read_task")
 
@@ -81,7 +81,7 @@ def _estimated(command: Command[Any], longest: int) -> Command[Any]:
 
 
 def _pages(commands: Sequence[Command[Any]], results: Sequence[Any]) -> list[tuple[int, RowPage]]:
-    """Returns the pages of tasks in ``results`` that were read with a size cap, each with its index."""
+    """Returns (index in ``results``, page) for each page of tasks whose size `_estimated` has limited."""
     return [
         (index, result)
         for index, (command, result) in enumerate(zip(commands, results, strict=True))

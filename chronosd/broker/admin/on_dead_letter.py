@@ -38,11 +38,15 @@ def publish(namespace: Namespace, queues: Iterable[str], letters: DeadLetters | 
 def or_published(
     queue: QueueKeys, messages: Iterable[Raw | None], given: Afterwards
 ) -> Operation[Afterwards]:
-    """Returns the ``on_dead_letter`` setting to use if deleting tasks archives their groups' callbacks.
+    """Returns the ``on_dead_letter`` setting to use when tasks are deleted.
 
-    It combines the caller's own setting, ``given``, with the daemons' setting in Redis. Redis is read only if
-    one of the tasks' ``messages`` names a group. Raises BrokerUnavailable.
+    Deleting a group's member may turn the group's callback into a dead letter. ``given`` is the caller's own
+    setting. If the caller has none, the daemons' setting in Redis applies. If both name the same kind, the
+    daemons' options apply.
+
+    Raises BrokerUnavailable.
     """
+    # Redis is read only if one of the tasks' messages names a group.
     if not any(isinstance(raw, bytes) and b'"group_id"' in raw for raw in messages):
         return given
     try:
@@ -61,8 +65,10 @@ def or_published(
 def for_cancellations(queue: QueueKeys, given: Afterwards) -> Operation[DeadLetters | None]:
     """Returns a queue's ``on_dead_letter`` setting if that setting includes cancellations; otherwise None.
 
-    It combines the caller's own setting, ``given``, with the daemons' setting in Redis. Raises
-    BrokerUnavailable, except on a cluster.
+    ``given`` is the caller's own setting. If the caller has none, the daemons' setting in Redis applies. If
+    both name the same kind, the daemons' options apply.
+
+    Raises BrokerUnavailable. On a cluster, an outage makes it use ``given`` instead.
     """
     read: Command[bytes | None] = redis_command("HGET", queue.namespace.on_dead_letter, queue.name)
     (entry,) = yield from send_each([read.with_need(Need.OPTIONAL)])

@@ -46,9 +46,9 @@ def ask_reachable(namespace: Namespace, commands: Sequence[Command[T]]) -> Opera
 
 
 def with_omissions(steps: Operation[T]) -> Operation[tuple[T, set[str]]]:
-    """Runs an operation, and returns its result with the errors of the nodes whose data is missing.
+    """Runs an operation that skips unreachable cluster nodes, and collects those nodes' errors.
 
-    Raises BrokerError.
+    Returns the operation's result and the error messages. Raises BrokerError.
     """
     errors: set[str] = set()
     try:

@@ -89,7 +89,7 @@ class Affected:
 
     name: str
     defect: Defect
-    """What is wrong with the schedule ``name``, the first of ``count`` schedules with such a defect."""
+    """What is wrong with the first of the affected schedules."""
     count: int = 0
 
     @property

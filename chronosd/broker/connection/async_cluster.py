@@ -23,7 +23,10 @@ T = TypeVar("T")
 _Call = tuple[AsyncConnection, "asyncio.Future[list[Any]]"]
 
 _TICKS = 20
-"""The number of short timers into which the timeout for a cluster node's answer is split."""
+"""The number of short timers that make up the timeout for a cluster node's answer.
+
+A blocked event loop thus uses up only one of them, and not the whole timeout.
+"""
 
 
 @asynccontextmanager
@@ -197,7 +200,8 @@ class AsyncClusterRunner(AsyncRunner):
     ) -> bool:
         """Whether to continue waiting for a node whose reply to ``commands`` is late.
 
-        The node must promptly answer PING. Setting ``waits`` allows waiting for an unresponsive node too.
+        True if the node promptly answers PING. If ``waits`` is true, the result may also be True for a node
+        that does not answer.
         """
         try:
             await self._ping(node, until)

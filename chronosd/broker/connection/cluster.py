@@ -359,7 +359,7 @@ class Nodes:
     ) -> Routing[list[Any]]:
         """Sends commands to their nodes, and returns the results.
 
-        With ``resend``, commands that stalled nodes have left unanswered are retried until ``wait_until``.
+        With ``resend``, a command is sent again until ``wait_until`` if its node is unresponsive.
         """
         # The read of the slot map is retried even without `resend`.
         yield from self.read_slots(wait_until)
@@ -413,7 +413,8 @@ class Nodes:
     def _review(self, results: list[Any]) -> list[int]:
         """Returns the indexes of the ``results`` that report that a hash slot has moved to another node.
 
-        It also updates the errors in ``results``, and marks the slot map as stale if necessary.
+        It also marks errors about migrations and lost connections as retryable, in place. After a move or a
+        lost connection, it marks the slot map as stale.
         """
         moved = []
         for i, result in enumerate(results):
@@ -493,7 +494,7 @@ def slot_of(key: str) -> int:
 def _with_slot(command: Command[Any]) -> tuple[int | None, Command[Any]]:
     """Returns a command's hash slot (None if any node will do), and the command to send.
 
-    A script's command is modified, so that the script cannot run on a half-migrated hash slot.
+    A script gets an extra key that never exists. Redis then rejects the script while its hash slot migrates.
     """
     words = command.words
     name = words[0]

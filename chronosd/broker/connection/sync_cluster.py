@@ -111,8 +111,8 @@ class SyncClusterRunner(SyncRunner):
     ) -> bool:
         """Waits briefly for a node's reply to ``commands``, and returns whether it has begun to arrive.
 
-        Raises BrokerUnavailable at the deadline, if the connection fails, or if the node is unresponsive.
-        Setting ``waits`` allows waiting for an unresponsive node.
+        Raises BrokerUnavailable if the connection fails or reaches its deadline, or if the node does not
+        answer PING. If ``waits`` is true, a missing answer to PING may be tolerated.
         """
         runner, until = self._runner(node), connection.deadline.at
         is_stalled = waits and self._nodes.has_stalled(node)

@@ -62,11 +62,12 @@ class LinkedData:
                 self.note_fd = _lock_note(self._folder)
 
     def adopt(self) -> None:
-        """Takes over the embedded server's data after a rollback to an earlier deployment's directory.
+        """Creates the server's data folder from the hard links that `link` has left in its directory.
 
-        The data is copied into a new data folder, and the original is marked as outdated.
+        This is needed when a deployment is rolled back to that directory. The linked files are copied, and
+        then marked as outdated, so that no other server starts on them.
 
-        Raises ChronosError if the data is outdated or in use. Raises OSError.
+        Raises ChronosError if the linked data is outdated or in use. Raises OSError.
         """
         links = self._folder.with_name(LINKS)
         if (links / NOTE).exists():
@@ -110,10 +111,10 @@ class LinkedData:
                 self._moved_fd = os.open(moved.parent, os.O_RDONLY | os.O_CLOEXEC)
 
     def link(self, current: Path) -> None:
-        """Updates the data in a directory that a deployment has moved away, in case the deployment is undone.
+        """Hard-links the live data files in ``current`` into the server's former directory.
 
-        Its files become hard links to the live files in ``current``. Call `mark_outdated` first, so that no
-        server starts on stale data if the linking fails.
+        A deployment has renamed that directory, and a rollback may restore it. Call `mark_outdated` first, so
+        that no server starts on stale data if the linking fails.
         """
         if self._moved_fd is None:
             return
@@ -135,10 +136,10 @@ class LinkedData:
             sync(links)
 
     def renew(self) -> None:
-        """Hard-links the server's new data files into its former directory, after an AOF rewrite.
+        """Updates the hard links that `link` has made, after an AOF rewrite has created new data files.
 
-        A rollback to that directory needs the current files. If the linking fails, its data is marked as
-        outdated. Raises ChronosError if another server has taken over the data. Raises OSError.
+        If that fails, the linked data is marked as outdated, so that a rolled-back deployment does not use
+        it. Raises ChronosError if another server has taken over the data. Raises OSError.
         """
         if self.note_fd is None:
             return

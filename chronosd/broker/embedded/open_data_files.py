@@ -91,10 +91,10 @@ class OpenDataFiles:
     def hold(self, folder: Path, pid: int | None = None) -> None:
         """Opens the append-only files in ``folder`` and keeps them open, so that they survive a deletion.
 
-        They replace the files that were open before. If any of them cannot be opened, nothing changes.
+        On success, the previously held files are closed. On failure, nothing changes.
 
         Args:
-            pid: the running server's pid. Nothing changes unless that server is writing to these files.
+            pid: the running server's pid. The call does nothing unless that server writes to ``folder``.
         """
         with suppress(OSError, ChronosError), ExitStack() as undo:
             folder_fd = os.open(folder, os.O_RDONLY | os.O_CLOEXEC)
@@ -114,11 +114,12 @@ class OpenDataFiles:
                 self._manifest, self._files, self._lines = manifest, files, [line[0] for line in listed]
 
     def catch_up(self, pid: int) -> None:
-        """Opens the append-only file that the server now writes, if this object does not have it open yet.
+        """Opens the append-only file that the server is writing, if this object does not hold it yet.
 
-        The server may have begun a new file just before its directory was deleted. Raises ChronosError if the
-        open files do not contain all of the server's data. Raises OSError.
+        This works even if the data directory has been deleted. Raises ChronosError if the held files would
+        still lack some of the server's data. Raises OSError.
         """
+        # The server may have begun a new file just before the directory was deleted.
         increment = max(_open_increments(pid))
         if _is_last(self._files, increment):
             return

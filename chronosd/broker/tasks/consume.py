@@ -25,15 +25,17 @@ class FlowFacts(NamedTuple):
     """The key, expiry and key slot of a delivered task."""
 
     key: str | None = None
+    # A task that had already expired does not count towards a rate limit.
     expires_at: int = 0
     """When the task expires, in Unix milliseconds by the server's clock; 0 for never.
 
-    1 means that the task had expired before its delivery, and did not count towards a rate limit.
+    The value is 1 if the task had already expired when it was fetched.
     """
+    # A task that is delivered after its expiry gets a slot only in an ordered queue.
     slot: bytes = b""
-    """The task's key slot, which the first fetch after the task's end releases; empty for none.
+    """Identifies the key slot that the task occupies; empty if it occupies none.
 
-    An expired task takes a slot only in an ordered queue.
+    After the task has ended, the worker passes this value to its next fetch, which frees the slot.
     """
 
 
@@ -84,7 +86,7 @@ class Delivery:
     is_withheld: bool = False
     """Whether the fetch left ready tasks for the other workers, to balance their loads."""
     has_more: bool = False
-    """Whether another fetch may deliver more tasks at once, even if this fetch was not full."""
+    """Whether an immediate second fetch may get more tasks, even if this one got fewer than requested."""
     has_key_limits: bool = False
     """Whether the queue has limits per key or kind. A blocking read would bypass them, so none is allowed."""
     indexed_to: bytes = b""

@@ -48,9 +48,9 @@ if TYPE_CHECKING:
     from chronosd.config.schema import Config, DeadLetterConfig
 
 OPTIONAL_REASONS = (CANCELLED, EXPIRED)
-"""The ends of a task that ``on_dead_letter`` reports only on request.
+"""The reasons for a dead letter that ``on_dead_letter`` ignores by default.
 
-They are also the names of the settings that request them.
+Each can be enabled by the setting of the same name.
 """
 
 MAX_ARGS_BYTES = 1024 * 1024

@@ -96,7 +96,7 @@ class PendingEntry(NamedTuple):
     free_starts: bytes | None
     requeues: bytes | None
     cancel: bytes | None = None
-    """The stream entry of the task's cancelled run, or a placeholder; None if the task was not cancelled.
+    """The task's hash field ``cancel`` (see `Field.CANCEL`); None if the task was not cancelled.
 
     A cancelled task with a clean-up also has None, because it must run again to clean up.
     """
@@ -123,9 +123,9 @@ class Death:
     ran_s: Mapping[tuple[str, str], float] = field(default_factory=dict)
     """How many seconds each running task had run, keyed by queue name and entry."""
     senders: frozenset[tuple[str, str]] = frozenset()
-    """The queue and entry of each task that the worker had completed by merely enqueueing a Celery task.
+    """The queue and entry of each sender that had succeeded in the worker before its death.
 
-    Schedules start Celery tasks in this way. Such a run does not count as an attempt.
+    A sender only enqueues a Celery task, as for a schedule. Its run does not count as an attempt.
     """
 
 
@@ -286,9 +286,9 @@ def attempt_number(row: PendingEntry, message: Message) -> int:
 
 
 def _interrupted(queue: QueueKeys, row: PendingEntry, death: Death) -> bytes:
-    """Returns the JSON that lists an interrupted, uncharged run among its task's attempts.
+    """Returns the JSON for a task's attempt history that records an interrupted, uncharged run.
 
-    It is empty if the task was not running when its worker died, or its message cannot be decoded.
+    The result is empty if the task was not running when the worker died, or has an undecodable message.
     """
     if (queue.name, text(row.entry)) not in death.ran_s:
         return b""

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from chronosd.config.schema import QueueConfig
 
 BURST_S = 0.25
-"""How many seconds earlier than an even spacing a rate-limited task may start.
+"""How many seconds a task may start ahead of the even pace that its rate limit sets.
 
 At most ``1 + rate * BURST_S`` tasks therefore start at once, and at most ``1 + rate * (t + BURST_S)`` in any
 ``t`` seconds.
@@ -64,8 +64,10 @@ def _interval_us(rate: str | None) -> float:
 def count_startable(queue: QueueKeys, limit: Limit, *, only_if_behind: bool = False) -> Command[int]:
     """Counts the pending tasks that a queue's limits allow to start now.
 
-    The count is 0 if the queue has no consumer group. With ``only_if_behind``, it is also 0 while the workers
-    use the full rate limit.
+    The count is 0 if the queue has no consumer group.
+
+    Args:
+        only_if_behind: count 0 if the workers already start tasks as fast as the rate limit allows.
     """
     words = [GROUP, *limit.words, int(only_if_behind)]
     return call("count_startable", (queue.stream, queue.rate, queue.keys), words, int)

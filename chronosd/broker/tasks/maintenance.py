@@ -51,9 +51,9 @@ def forward(queue: QueueKeys, state: State, limit: int = BATCH) -> Command[Forwa
 
 
 def needs_forward(queue: QueueKeys) -> Command[bool]:
-    """Checks whether `forward` may have anything to move or report, for the scheduled or the retry set.
+    """Checks cheaply whether a call of `forward` for this queue can be of any use.
 
-    This is cheaper than running the script.
+    The result is False if the queue has no scheduled or retrying tasks, no index, and no maintenance work.
     """
     return redis_command("EXISTS", queue.scheduled, queue.retry, *_reported_keys(queue), parse=bool)
 
@@ -112,7 +112,10 @@ class Trimmed:
     Pass them to ``admin.actions.trim_members``.
     """
     over_members: tuple[str, ...] = ()
-    """The ids of dead letters beyond the maximum number, not deleted yet as they may be group members."""
+    """The ids of surplus dead letters that were not deleted yet, because they may be members of groups.
+
+    Deleting a member must also update its group, so pass them to ``admin.actions.trim_members``.
+    """
     is_partial: bool = False
     """Whether the call has deleted fewer completed tasks than it should, and has to be repeated.
 

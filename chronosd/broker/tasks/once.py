@@ -29,7 +29,8 @@ PAUSE_S: Final = 0.05
 _BRIEF_S: Final = 0.5
 """The time that even a healthy server may need to answer a command.
 
-If a resent command times out sooner, the error of its previous attempt is reported instead of the timeout.
+A resend just before the deadline may get less time than this. If it then times out, the command's previous
+error is reported instead.
 """
 
 _callers: list[str] = []  # the callers without a call in progress; pop and append are atomic
@@ -69,10 +70,10 @@ def take_caller() -> str:
 
 
 def release_callers(commands: Iterable[Command[Any]]) -> None:
-    """Puts the caller ids of these commands back into the pool, so that later receipts reuse their keys.
+    """Frees the caller ids of these commands, so that later commands can reuse them.
 
-    Use it only for commands that were answered without a resend. Otherwise a duplicate may still be on its
-    way, and only the receipt keeps it from taking effect.
+    A caller id names the Redis key of a command's receipt, and reuse overwrites that receipt. Pass only
+    commands that were answered without a resend: a duplicate that is still on its way needs the receipt.
     """
     for command in commands:
         if command.caller:
@@ -148,7 +149,7 @@ def resend_until_answered(
 
 
 def _latest(earlier: Any, answer: Any, timeout_s: float) -> Any:
-    """Returns the result to keep for a resent command: its new ``answer``, unless ``earlier`` says more."""
+    """Returns a resent command's new ``answer``, unless the ``earlier`` error is more informative."""
     is_unconfirmed = earlier is not None and str(earlier).startswith(NOT_CONFIRMED)
     if is_unconfirmed and isinstance(answer, BrokerRefused):  # the task is stored nevertheless
         return BrokerUnavailable(

@@ -23,9 +23,9 @@ from chronosd.broker.tasks.steps import RACE_MARK, SIGNAL_MARK
 NO_VALUE: Final = b"null"
 
 _RECEIPT_MARK: Final = b"\r"
-"""The byte that marks a step's stored result as an array of signal name, position and result.
+"""The byte that follows an encoded `SignalResult`, which is a JSON array.
 
-A handler's own result may be such an array too.
+It distinguishes that array from an ordinary step result of the same form.
 """
 
 _RECEIPT = re.compile(
@@ -60,9 +60,10 @@ class SignalResult(NamedTuple):
     result: bytes
 
     def encode(self) -> bytes:
-        """Encodes a step's result for the task's hash, noting which value of which signal the step took.
+        """Encodes the signal's name, the value's position and the step's result for the task's hash.
 
-        The caller appends `SIGNAL_MARK` for `Task.wait_for`, or `RACE_MARK` for `Task.first`.
+        The caller must append the suffix for the type of step: `SIGNAL_MARK` for `Task.wait_for`, or
+        `RACE_MARK` for `Task.first`.
         """
         return b"[%b,%d,%b]%b" % (orjson.dumps(self.signal), self.position, self.result, _RECEIPT_MARK)
 

@@ -38,9 +38,10 @@ class Waiting(NamedTuple):
 
 
 def list_waiting(queue: QueueKeys, state: State, cursor: str, now: float) -> Command[Waiting]:
-    """Lists a page of the waiting tasks in ``state``, so that `hold_groups` can extend their groups' TTLs.
+    """Lists a page of the tasks in ``state`` that have yet to run, and may be members of groups.
 
-    Not every listed task belongs to a group. Pending tasks are listed only once they have waited for a day.
+    Pass the ids to `hold_groups`, which keeps their groups from expiring. Pending tasks are listed only once
+    they have waited for a day.
 
     Args:
         cursor: empty for the first page.

@@ -46,12 +46,12 @@ def claim_checks(queue: QueueKeys, most: int) -> Command[Claims]:
 
 
 def schedule_check(queue: QueueKeys, root: str, at: float | None, claim: str = "") -> Command[None]:
-    """Schedules when a daemon next checks a workflow's record.
+    """Schedules a daemon's next check of a workflow's record, and ends the claim on the previous check.
 
     Args:
         root: the workflow's id.
-        at: the latest Unix time for the check; 0 for at once. None adds no check.
-        claim: after a check, the token from `claim_checks`, to end this daemon's claim on the record.
+        at: the latest Unix time for the check; 0 for at once; None to only end the claim.
+        claim: the token from `claim_checks`, if the caller has just checked the record.
     """
     return call("schedule_check", (queue.workflows,), [root, claim, "" if at is None else f"{at:.3f}"])
 

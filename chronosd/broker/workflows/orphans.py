@@ -19,10 +19,10 @@ _RERUN: Final = "rerun"
 
 
 def cancel_if_orphaned(namespace: Namespace, record: Record) -> Operation[bool]:
-    """Cancels a child workflow if it is an orphan: its parent has ended or restarted while waiting for it.
+    """Cancels a child workflow if it is marked as an orphan. Returns whether it was marked.
 
-    The child is spared if an operator has rerun one of its tasks since. Either way, the mark that made it an
-    orphan is removed. Returns whether the child had that mark.
+    A child is marked when its parent ends or restarts while waiting for it. The child is spared if an
+    operator has rerun one of its tasks since. Either way, the mark is removed.
 
     Raises BrokerError; TaskActive if a task runs in chronos-go, in which case the mark stays.
     """

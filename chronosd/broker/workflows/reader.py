@@ -131,8 +131,8 @@ def read_results(
     Each item of the reply is a task's message, which contains the result, or None if the task is gone.
 
     Args:
-        noted: the tasks that have left a copy of their result for a parent. Their items are that copy, in
-            base64.
+        noted: the ids whose results were copied into the workflow's hash, for a parent task. For these,
+            the item is that copy, in base64, instead of the message.
     """
     words = [word for task_id in ids for word in (task_id[36:], "1" if task_id in noted else "")]
     return call("read_results", (queue.workflow(root),), [queue.task_prefix, root, BATCH_BYTES, *words])

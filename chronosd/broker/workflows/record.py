@@ -19,12 +19,12 @@ import orjson
 from chronosd.broker.keys import check_name
 from chronosd.errors import MessageError
 
+# A retention is used because chronos-go's workers honour it too, and would not know a new message field.
 CHILD_RETENTION_S: Final = 86_401
-"""The retention that a child workflow's last task gets by default, so that its result is stored.
+"""The default retention of a child workflow's last task, which ensures that its result is stored.
 
-A retention is used because chronos-go's workers honour it too, and would not know a new message field. The
-odd second tells this default from an application's retention of one day: lua/parts/children.lua recognizes
-the value, and keeps only the result.
+It is one day plus one second, to differ from an application's own retention of one day. For exactly this
+value, lua/parts/children.lua keeps only the task's result.
 """
 
 _EMPTY: Final = "00000000-0000-8"
@@ -89,7 +89,7 @@ class Stage:
 
     @property
     def group_id(self) -> str:
-        """The id of the stage's group; empty unless the stage has a callback."""
+        """The id of the group whose members these tasks are; empty unless there is a callback."""
         return self.callback.id.removesuffix(":cb") if self.callback else ""
 
     @property

@@ -52,9 +52,10 @@ class Facts:
     has_follow_ups: bool = False
     """Whether a missing task may still be on its way to another cluster node, as an undelivered follow-up."""
     arrived: set[str] = field(default_factory=set)
-    """On a cluster, the ids of the tasks that are known to have reached the node of their queue.
+    """On a cluster, the ids of the tasks that are known to have been stored in their queues.
 
-    If such a task is not in ``states``, it has ended, and cannot still be on its way.
+    If such a task is missing from Redis, it has ended. Other missing tasks may still await delivery from
+    another node.
     """
     counted: Counter[int] = field(default_factory=Counter)
     """How many unfinished tasks of each large group were only counted, to save reading each one's state.
@@ -62,9 +63,9 @@ class Facts:
     The keys are the groups' positions in the workflow (`Record.stages`).
     """
     behind_counted: int = 0
-    """How many tasks have yet to be enqueued in large groups whose members are chains.
+    """How many tasks are not enqueued yet, because they follow a task of `counted` in a chain.
 
-    It covers only the groups whose tasks were counted instead of read one by one.
+    Such chains are the members of large groups, whose unfinished tasks are counted instead of read.
     """
 
 
@@ -88,7 +89,7 @@ class Reading:
         self.lost: list[PlannedTask] = []
         """The cancelled or discarded tasks that keep the workflow from succeeding.
 
-        They make its state ``cancelled`` or ``failed``, unless that is ``running`` or ``blocked``.
+        Once nothing else runs or blocks the workflow, they make its state ``cancelled`` or ``failed``.
         """
         self._seen = facts.states.keys() | facts.notes.keys() | facts.arrived
         self._label_stages()
@@ -227,10 +228,10 @@ class Reading:
                 self.lost.append(task)
 
     def _ends(self, index: int, has_closed: bool) -> set[str]:
-        """Returns the states of the work that must end before the workflow's next task or group can start.
+        """Returns the states of the last tasks of stage ``index``, for which the next stage waits.
 
-        That work is the task or group at position ``index`` of the workflow. ``has_closed`` means that it is
-        a group that no longer waits for its members, so the result is empty.
+        An unfinished group is summarized as ``waiting`` or ``cancelled``. The result is empty if
+        ``has_closed``, which means that the group no longer waits for its members.
         """
         stage = self.record.stages[index]
         if has_closed:

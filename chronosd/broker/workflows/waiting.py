@@ -26,7 +26,7 @@ MAX_SIGNAL_BYTES: Final = 1 << 20
 
 
 class ParentWait(Enum):
-    """Whether, and how, a parent still waits for its child."""
+    """Whether a parent task needs its child's result now, later, or not at all."""
 
     ASLEEP = auto()
     """The parent sleeps until the child has ended."""

@@ -57,7 +57,7 @@ _ROW_OPTIONS: Final = OPTIONS.keys() - {
 
 _FINGERPRINT = re.compile(r'"fingerprint: ([0-9a-f]{64})":null')
 _DEFAULTS = re.compile(r'"defaults: ([^"]*)":null\}$')
-"""Finds the names of a task's omitted arguments in the result of `_context_of`."""
+"""Extracts the names of the arguments that were left to their defaults from an outbox row's headers."""
 
 _BACKOFF_FACTOR: Final = 5
 """After a failed send, a client sends no outbox tasks for this many times the duration of that send.
@@ -172,7 +172,10 @@ def _with_instants(task: NewTask, now_ms: int) -> NewTask:
 
 
 def _context_of(draft: Draft, payload: bytes) -> str:
-    """Encodes a task's trace context and headers, plus notes on its arguments, for its outbox row."""
+    """Encodes a task's trace context and headers for its outbox row.
+
+    If necessary, it adds the arguments' fingerprint, and the names of the arguments left to their defaults.
+    """
     task, encoded, notes = draft.new, draft.new.headers, []
     if draft.fingerprint and draft.fingerprint != fingerprint(payload):
         notes.append(f"fingerprint: {draft.fingerprint}")
@@ -234,9 +237,9 @@ def draft_of_row(row: OutboxRow) -> Draft:
 
 
 def with_new_receipt(options: str) -> str:
-    """Gives an outbox row's JSON options a new receipt name, so that the row can be sent again.
+    """Returns the JSON ``options`` of an outbox row with a new name for the row's receipt.
 
-    Under the old receipt, Redis would repeat its earlier answer.
+    This lets a rejected row be sent again. With the old receipt, Redis would just repeat the rejection.
     """
     return orjson.dumps(orjson.loads(options) | {"receipt": new_id()}).decode()
 

@@ -114,7 +114,11 @@ class Children:
             yield from request(self._core, procedure())
 
     def stop(self, name: str) -> Calls[list[Sleep]]:
-        """Cancels the child of a cancelled wait. Returns a `Sleep` while it or its descendants still run."""
+        """Cancels the child of a cancelled wait.
+
+        Returns an empty list once the child and its descendants have stopped. Until then, the list has one
+        `Sleep`, with which the parent waits for them.
+        """
         # The end of an attempt cancels its waits too, as at a drain. The next attempt needs their children.
         self._ledger.suspension.check()
         if self._ledger.suspension.is_over:
@@ -264,7 +268,7 @@ def _is_running(child: Reading | None) -> bool:
 
 
 def _has_succeeded(child: Reading) -> bool:
-    """Whether all tasks of an ended child have succeeded, even if it was cancelled meanwhile."""
+    """Whether all tasks of an ended child have succeeded. A cancellation that came too late is ignored."""
     return child.facts.has_finished or SUCCEEDED.issuperset(child.labels.values())
 
 

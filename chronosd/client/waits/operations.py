@@ -125,9 +125,9 @@ class Waits:
         return self._with_resends(find_record(self._namespace, any_id, near))
 
     def read_single_result(self, task: Task[Any], root: str) -> Procedure[bytes | None]:
-        """Reads the JSON result of the child with the id ``root``; None if it is not stored.
+        """Reads the JSON result of ``task``'s child with the id ``root``; None if it is not stored.
 
-        It works only for a single task in its parent's queue.
+        The result is also None if the child is a chain or group, or is in a different queue than ``task``.
         """
         return self._with_resends(send(read_single_result(self._namespace.queue(task.queue), root)))
 
@@ -135,7 +135,7 @@ class Waits:
         return self._with_resends(read_record(self._namespace, record, is_brief=True))
 
     def read_left_children(self, child: Reading) -> Procedure[list[str]]:
-        """Reads the ids of a task's grandchildren, for which the dead letters in ``child`` were waiting."""
+        """Reads the ids of the children for which the archived tasks in ``child`` were waiting."""
         return self._with_resends(read_left_children(self._namespace, child))
 
     def read_result(self, child: Reading) -> Procedure[bytes | None]:

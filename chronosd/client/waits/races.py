@@ -115,7 +115,7 @@ class Race:
         return (yield from self._result(winner, wait)) + RACE_MARK
 
     def clean_up(self) -> Calls[None]:
-        """Deletes the stored waits of the race's options, once the race's result is stored."""
+        """Deletes the stored state of each of the race's options, once the race's result is stored."""
         return self._forget([*self._open()])
 
     def stop(self) -> Calls[list[Sleep]]:

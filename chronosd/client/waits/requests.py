@@ -15,7 +15,8 @@ T = TypeVar("T")
 def request(core: Core, procedure: Procedure[T]) -> Calls[T]:
     """Runs a procedure on a client's `Core`, for a sync or async handler.
 
-    A ``try`` around ``yield from request(...)`` cannot catch the procedure's exceptions.
+    The procedure's exceptions are raised by ``drive`` or ``drive_async``, which runs this generator. A
+    ``try`` around ``yield from request(...)`` therefore cannot catch them.
     """
     result: T = yield Blocking(core.drive, core.adrive, (procedure,))
     return result

@@ -54,9 +54,9 @@ class Signals:
         Raises `Sleep` while there is no value. Returns ``null`` if none has arrived before the timeout.
 
         Args:
-            unbegun: the wait as the current call describes it.
+            unbegun: the wait's initial state, built from the arguments of `Task.wait_for`.
             read: validates a value.
-            wait: the stored wait; None at the first call.
+            wait: the wait's state from an earlier poll; None at the first poll.
         """
         is_new, wait = (
             wait is None,

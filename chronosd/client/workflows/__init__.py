@@ -99,10 +99,13 @@ class WorkflowTask:
     delay_ms: int
     at_ms: int | None
     defaults: frozenset[str] = frozenset()
-    """Marks the arguments that the caller left to their defaults; see :mod:`chronosd.handlers.defaults`."""
+    """A string ``name=checksum`` for each argument that the caller left to its default.
+
+    See :mod:`chronosd.handlers.defaults`.
+    """
     flow: Flow | None = None
     given: Mapping[str, Any] | None = None
-    """The options of a call by name, such as ``then("mail:send", ...)``; otherwise None.
+    """The caller's options if the kind was given as a string, as in ``then("mail:send")``; else None.
 
     A client with ``declarations=True`` merges them with the kind's declared options.
     """
@@ -345,7 +348,7 @@ class Group(Child):
         return self.callback
 
     def link(self) -> dict[str, Any]:
-        """Returns the group as a chain link: its callback, with the members under the key ``group``."""
+        """Returns the group as a chain link: the callback's link, plus the key ``group`` with the members."""
         members = [member.link() for member in self.members if isinstance(member, WorkflowTask)]
         if self.callback is None:
             return {"kind": "", "payload": "", "queue": members[0]["queue"], "max_retry": 0, "group": members}

@@ -57,7 +57,7 @@ class DerivedStatus:
     def is_unfinished(self) -> bool:
         """Whether `Client.result` should keep waiting, because a result may still come.
 
-        That includes a task behind a dead letter, which an operator may rerun.
+        That includes a task whose workflow is blocked by an earlier dead letter, which an operator may rerun.
         """
         return self.state in (State.PENDING, State.ACTIVE)
 

@@ -22,7 +22,10 @@ _LOOP_ITERATIONS: Final = 8
 """How many event loop iterations to allow for a cancellation to spread through nested asyncio task groups."""
 
 Stop = Callable[[], Calls[list[Sleep]]]
-"""A function that cancels the child tasks of one wait, and returns a `Sleep` for each that still runs."""
+"""A function that cancels the child tasks of one wait.
+
+For each child that still runs, it returns a `Sleep` exception, with which the parent can wait for that child.
+"""
 
 
 class AbandonedChildren:

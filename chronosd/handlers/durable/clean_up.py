@@ -72,28 +72,29 @@ class CleanUp:
         """Whether the handler seems to have a clean-up, such as a step in a ``finally`` block."""
         self._was_needed = bool(asleep.get("cleans_up"))
         self._refused: dict[str, bool] = {}
-        """The steps and waits that were refused because the attempt is frozen, keyed by name.
+        """The steps and waits that the handler has called in the frozen attempt, keyed by name.
 
-        A value is True if a sleep or a cancellation was unwinding the handler at that call.
+        These calls were not run. A value is True for a call in an ``except`` or ``finally`` block that was
+        handling a `Sleep` or a cancellation.
         """
         self._expected: dict[str, bool] = dict(asleep.get("refused", ()))
         """The steps and waits that the clean-up is expected to call, keyed by name.
 
-        These are the calls that an earlier attempt refused as it ended. A value is True for a call in an
-        ``except`` or ``finally`` block.
+        The handler called them in an earlier attempt, which was frozen and did not run them. A value is True
+        for a call in an ``except`` or ``finally`` block.
         """
         self._called: set[str] = set()
         self._has_skipped_wait = False
-        """Whether a cancelled task's replay has skipped the wait that was to raise the cancellation.
+        """Whether a cancelled task's replay has reached its clean-up before the cancellation was raised.
 
-        For example, a polling loop may succeed at once, and go straight on to the ``finally`` block.
+        For example, a polling loop may succeed at once, skip its wait, and go on to the ``finally`` block.
         """
         self._has_begun = "at" in cancelled
         """Whether this attempt or an earlier one has begun a step or wait of the clean-up."""
         self._around = set(asleep.get("around", ()))
-        """The names of the outer steps around the calls at which the task slept or was interrupted.
+        """The names of the steps whose functions were running when the task slept or was interrupted.
 
-        A later attempt must run their functions again to get back to those calls.
+        A later attempt must run these functions again, to get back to the steps or waits nested in them.
         """
         # Version 0.5 may have continued the task without updating the note.
         is_stale = "results" in asleep and asleep["results"] < self._count_results()
@@ -119,9 +120,9 @@ class CleanUp:
         self._failed = set(asleep.get("failed", ()))
         """The names of the steps whose errors ended the previous attempt."""
         self._running: set[str] = set()
-        """The names of the running steps for which a note in Redis says that the task has a clean-up.
+        """The names of the running steps, if the handler seems to have a clean-up.
 
-        The note is stored before the step begins, in case the worker is killed.
+        While there are any, `work_note` is stored in Redis, in case the worker is killed.
         """
         self._has_failed_after_stop = self._has_noted_timeout = False
         self._called_in_clean_up: set[str] = set()
@@ -155,9 +156,10 @@ class CleanUp:
     def is_unfinished(self, name: str, has_ended: bool) -> bool:
         """Whether a step or wait still has work to do, and is not merely replayed.
 
-        ``has_ended`` tells whether it has a stored outcome. The task's last ``task.sleep`` counts as
-        unfinished anyway, because a sleep stores its result when it begins.
+        ``has_ended`` tells whether the call has a stored outcome.
         """
+        # A `task.sleep` stores its result when it begins. The call at which the task slept therefore counts
+        # as unfinished even if it has a result.
         if name in self._open and name not in self._cancelled_calls:
             return True
         return not has_ended and (name not in self._around or not (self.is_due or self.is_replaying))
@@ -180,7 +182,7 @@ class CleanUp:
     def stops(self, name: str, branch: Branch | None) -> bool:
         """Decides whether an unfinished step or wait of a cancelled task raises the cancellation.
 
-        It does, unless it belongs to the clean-up. Such a decision is recorded, so that later attempts are
+        It does, unless it belongs to the clean-up. A call that raises is recorded, so that later attempts are
         cancelled at the same call.
 
         Args:
@@ -216,11 +218,12 @@ class CleanUp:
         return self.is_cancelled and (name in self._cancelled_calls or name in self._around)
 
     def begin_step(self) -> dict[str, bytes]:
-        """Returns the note that the task's clean-up has begun; empty if no new note is needed.
+        """Returns the note that the task's clean-up has begun, to be stored before a step or wait.
 
-        Store it before each step or wait. The clean-up may undo earlier steps, so ``chronosd task run`` does
-        not resume the work of a task that has this note.
+        The result is empty if the task is not cleaning up, or if the stored note is up to date.
         """
+        # The clean-up may undo earlier steps, so `chronosd task run` does not resume the work of a task that
+        # has this note.
         if not (self.is_cancelled or self.is_in_place):
             return {}
         if self._has_begun and self._cancelled_calls <= self._stored_cancelled_calls:
@@ -241,9 +244,9 @@ class CleanUp:
         return {COMPENSATED_NOTE: FORGOTTEN}
 
     def note_running(self, name: str) -> bool:
-        """Records that a step's function is about to run, in a handler that seems to have a clean-up.
+        """Records that a step's function is about to run. Returns whether to store `work_note` first.
 
-        Returns whether the caller must first note in Redis that the task has a clean-up (see `work_note`).
+        Call this only if the handler's code mentions a class such as ``CancelledError``.
         """
         if self.is_cancelled or self.is_in_place:
             return False
@@ -251,10 +254,9 @@ class CleanUp:
         return True
 
     def end_running(self, name: str) -> bool:
-        """Records that a step's function has ended.
+        """Records that a step's function has ended. Returns whether to store `work_note` again.
 
-        Returns whether the caller must update the note in Redis that the task has a clean-up (see
-        `work_note`).
+        Doing so erases the stored note, unless another step is still running.
         """
         if name not in self._running:
             return False
@@ -262,16 +264,18 @@ class CleanUp:
         return not self.is_cancelled
 
     def work_note(self) -> dict[str, bytes]:
-        """Returns the note that lets a cancelled task clean up even if its worker is killed during a step.
+        """Returns the hash field that says "this task has a clean-up" while a step is running.
 
-        The note is empty unless a step is running in a handler that may have a clean-up.
+        A cancelled task can thus clean up even if its worker is killed during the step. If no step from
+        `note_running` is running, the returned value erases the note.
         """
         return _note_of_clean_up((), ()) if self._running else {ASLEEP_NOTE: FORGOTTEN}
 
     def note_failure_after_stop(self) -> None:
         """Records that a step has failed with an error of its own after the attempt was interrupted.
 
-        The handler gets that error instead of the interruption, so it may miss its clean-up.
+        The handler gets that error instead of the interruption, and may miss its clean-up. `end` therefore
+        notes that a clean-up is still needed.
         """
         self._has_failed_after_stop = True
 
@@ -317,10 +321,10 @@ class CleanUp:
         return [name for name in (*names, *sorted(stopped)) if name not in made]
 
     def call_cancelled_early(self, waits: Mapping[str, Wait]) -> str:
-        """Returns the name of a step or wait at which a sleeping task was cancelled too early, or ``""``.
+        """Detects a cancelled task whose replay ended before it got back to the wait in which it slept.
 
-        Suppose that a deployment adds a step before the ``try`` block in which the task sleeps. The replay
-        cancels the handler at that new step, and so misses the clean-up.
+        Returns the name of the step or wait that raised the cancellation instead, or ``""``. For example, a
+        deployment has added a step before the ``try`` block. That step raises, and the clean-up is missed.
 
         Call this after the handler has ended. ``waits`` has the task's stored waits.
         """
@@ -335,10 +339,10 @@ class CleanUp:
         return self._cancelled_call_before(awaited)
 
     def call_cancelled_before_failure(self) -> str:
-        """Returns the name of a step at which a failed task was cancelled too early, or ``""``.
+        """Detects a cancelled task whose replay ended before it got back to the step that had failed.
 
-        If a task is cancelled while it awaits a retry, its handler is replayed to clean up. The replay should
-        get as far as the step that had failed, and cancel the handler there.
+        Returns the name of the step that raised the cancellation instead, or ``""``. This concerns a task
+        that is cancelled while it awaits a retry, and is replayed to clean up.
         """
         return self._cancelled_call_before(self._failed)
 
@@ -349,14 +353,18 @@ class CleanUp:
 
     @property
     def was_skipped(self) -> bool:
-        """Whether a cancelled task's handler has ended before it reached the point of its cancellation."""
+        """Whether a cancelled task's replay has ended before any step or wait raised the cancellation.
+
+        The handler has then missed its clean-up.
+        """
         return not (self.is_in_place or self._cancelled_calls or self._has_skipped_wait)
 
     def sleep_note(self, timer: str, around: Iterable[str]) -> dict[str, bytes]:
         """Returns the note to store when a task goes to sleep, which tells whether it has a clean-up.
 
         Args:
-            timer: the name of the ``task.sleep`` that ends the attempt, if its result is stored in advance.
+            timer: the name of the ``task.sleep`` that ends the attempt; empty if the task sleeps in a wait
+                that is stored as unfinished.
             around: the names of the outer steps that enclose the task's waits.
         """
         if self.is_cancelled:
@@ -405,13 +413,13 @@ class CleanUp:
 
     @property
     def is_owed(self) -> bool:
-        """Whether a cancelled attempt has to be followed by another one, which cleans up."""
+        """Whether a cancelled task needs a further attempt to run its clean-up."""
         return self._was_needed if self.is_replaying else self._interrupted is not None and self.is_needed
 
     def end(self) -> dict[str, bytes]:
-        """Returns the hash fields to store after the handler has raised, if any.
+        """Returns the hash fields to store after the handler has raised an exception. There may be none.
 
-        If the attempt was interrupted, they say at which steps and waits, and whether the task has a
+        After an interruption, they list the interrupted steps and waits, and say whether the task has a
         clean-up.
         """
         was_running, self._running = bool(self._running), set()
@@ -427,10 +435,10 @@ class CleanUp:
         return {ASLEEP_NOTE: _encoded(note)}
 
     def failure_note(self, steps: Iterable[str], frames: Iterable[FrameType]) -> dict[str, bytes]:
-        """Returns the note to store after an attempt has failed with the errors of ``steps``, if any.
+        """Returns the note that lets a failed task clean up if it is cancelled before its retry.
 
-        The note lets the task clean up if it is cancelled before its retry. It is stored only if the
-        handler's ``frames`` mention a class such as ``CancelledError``.
+        ``steps`` names the steps whose errors ended the attempt. The result is empty unless the code of the
+        handler's ``frames`` mentions a class such as ``CancelledError``.
         """
         if self.is_cancelled or (self.is_replaying and self._was_needed) or not names_cancellation(frames):
             return {}
@@ -438,7 +446,11 @@ class CleanUp:
 
 
 class WatchedSleep(Sleep):
-    """A `Sleep` exception that looks for a clean-up in each ``@contextmanager`` generator that it unwinds."""
+    """A `Sleep` exception that detects clean-ups in ``@contextmanager`` functions around the wait.
+
+    When it passes through such a function, it checks whether the code mentions a class like
+    ``CancelledError``.
+    """
 
     clean_up: CleanUp | None = None
 
@@ -458,9 +470,10 @@ def has_clean_up(stored: Mapping[str, bytes]) -> bool:
 def names_cancellation(code: Iterable[FrameType | FunctionType]) -> bool:
     """Whether the code of these frames or functions mentions a class such as ``CancelledError``.
 
-    Such code probably has a clean-up in an ``except`` block. chronosd cannot observe that block, because a
-    task that goes to sleep usually does not enter it.
+    Such code probably has a clean-up in an ``except`` block.
     """
+    # A clean-up in `finally` is noticed when a sleep unwinds the handler. But a sleep usually does not enter
+    # `except CancelledError`, so such a block can only be guessed from the code.
     sources = (
         (part.f_code, part.f_globals) if isinstance(part, FrameType) else (part.__code__, part.__globals__)
         for part in code

@@ -31,7 +31,9 @@ _FIELD: Final = note_field("sleep")
 
 
 class EarlyWakes:
-    """Wakes a sleeping task early, in case another branch or thread had more to do.
+    """Shortens a task's sleep if the sleep has cut off another branch or thread of the handler.
+
+    That branch or thread then gets another chance soon, and not only when the wait is over.
 
     Args:
         stored: all hash fields that earlier attempts have stored.
@@ -42,21 +44,22 @@ class EarlyWakes:
         self._note = orjson.loads(stored[_FIELD]) if _FIELD in stored else {}
         self._results = results
         self.awake_until = 0.0
-        """The monotonic time after which a sync wait no longer gives other threads time to finish.
+        """The monotonic time until which a sync wait may delay its sleep for the handler's other threads.
 
         This is halfway through the attempt's timeout. It is 0 in tests that run without a worker.
         """
 
     @property
     def _count(self) -> int:
-        """The number of the task's early wakes since its last new step result."""
+        """How many of the task's sleeps were shortened since its last new step result."""
         return int(self._note["wakes"]) if self._note.get("results") == len(self._results) else 0
 
     @property
     def awake_s(self) -> float:
-        """How long to keep the attempt running for blocked branches or threads before it sleeps, in seconds.
+        """How many seconds to delay a sleep, in case a blocked branch or thread can still continue.
 
-        This is 0 at first, and 1, 3, 7 s and so on after each wake that has brought no new result.
+        A branch may be queuing for another task's lock, for example. The delay is 0 at first, and 1, 3, 7 s
+        and so on after each shortened sleep that has brought no new result.
         """
         return 2.0**self._count - 1
 

@@ -254,7 +254,7 @@ class Ledger:
         return is_unfinished
 
     def stop_if_cancelled(self, call: Call) -> None:
-        """If the task is cancelled, raises the cancellation at once in a step or wait without ``await``.
+        """Raises a cancelled task's cancellation in ``call``, a step or wait that is not awaited.
 
         A call that belongs to the clean-up continues instead.
         """
@@ -285,11 +285,11 @@ class Ledger:
         self.suspension.begin_clean_up()
 
     def _begin_clean_up_in_place(self, branch: Branch | None) -> None:
-        """Switches the attempt to its clean-up, if the task has been cancelled during this attempt.
+        """Lets a handler that was cancelled while running call its clean-up steps in this same attempt.
 
-        Does nothing unless the handler is handling the cancellation, as in a ``finally`` block. ``branch`` is
-        the current branch; None in a thread.
+        ``branch`` is the current branch; None in a thread.
         """
+        # This applies only while the handler is handling the cancellation, as in a `finally` block.
         clean_up, store = self.clean_up, self.store
         if store is None or store.stopped_by != "request" or clean_up.is_cancelled or clean_up.is_in_place:
             return
@@ -382,20 +382,19 @@ class Ledger:
             self.store_soon({call.field: raw} if raw else {})
 
     def end_running(self, name: str) -> bool:
-        """Records that a step's function has ended.
+        """Records that a step's function has ended. Returns whether the step ran with a clean-up note.
 
-        Returns whether a note in Redis said during the step that the task has a clean-up. That note is erased
-        once no other step is running.
+        That note (`CleanUp.work_note`) is erased from Redis once no other step is running.
         """
         if is_noted := self.clean_up.end_running(name):
             self.store_soon(self.clean_up.work_note())
         return is_noted
 
     def note_failure(self, call: Call) -> None:
-        """Erases a failed step's stored error if the worker has interrupted the attempt.
+        """Handles a step's failure if the worker has interrupted the attempt, as for a cancellation.
 
-        If the task was cancelled, its next attempt thus gets the cancellation at this step, and not the
-        error.
+        The step's stored error is erased. A cancelled task's next attempt then raises the cancellation at
+        this step, instead of replaying the error.
         """
         if self.stopped_by:
             self.clean_up.note_failure_after_stop()
@@ -404,7 +403,7 @@ class Ledger:
                 self.store_soon({call.field: FORGOTTEN})
 
     def note_progress(self) -> None:
-        """Records that the current branch has got past its earlier step errors, which count as handled.
+        """Marks the current branch's earlier step errors as handled, so that a retry normally replays them.
 
         Call this when the branch finishes a step or reaches a wait.
         """
@@ -426,8 +425,8 @@ class Ledger:
     def _repeat_step(self, call: Call, raw: bytes) -> NoReturn:
         """Ends the attempt, so that the next attempt calls a step again instead of replaying its error.
 
-        This happens if the handler uses a part of the error that was not stored, such as a response's
-        cookies. ``raw`` is the new value of the error's hash field.
+        This happens if the handler uses something that the replayed error lacks, such as a response's
+        cookies. ``raw`` replaces the stored error, and marks it as impossible to replay.
         """
         if self.suspension.is_over:
             raise AttributeError(f"step {call.name!r}: this part of its error is not stored")
@@ -465,7 +464,7 @@ class Ledger:
     def frozen_outcome(self) -> Outcome | None:
         """Returns the outcome of a frozen attempt; None if the cause was an interruption such as a timeout.
 
-        If the task goes to sleep, this also completes the data that is stored with the sleep.
+        For a sleep, it also shortens the delay if necessary, and adds the notes that later attempts need.
         """
         self.store_soon(self.suspension.shorten())
         outcome = self.suspension.outcome

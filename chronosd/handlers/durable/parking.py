@@ -176,7 +176,7 @@ class Parking:
         self._progressed_at = self._poll_at = time.monotonic()
         self._poll_s = POLL_S[0]
         self.has_cut_off = False
-        """Whether the attempt has ended while one of its branches might still have continued."""
+        """Whether the attempt has ended while a needed branch was still busy or blocked outside a wait."""
 
     @property
     def branches(self) -> list[Branch]:
@@ -249,9 +249,10 @@ class Parking:
             callback(*args)
 
     def _check(self, earlier: Snapshot | None = None) -> None:
-        """Ends the attempt if none of its branches can continue, and otherwise schedules another check.
+        """Ends the attempt if its branches are all parked or stuck, and otherwise schedules another check.
 
-        A branch that is busy outside steps delays the end only for a limited time.
+        A branch that is busy outside steps counts as stuck after a grace period. ``earlier`` is the state of
+        the branches at the previous check, to see whether any has moved since.
         """
         if not self._parked or self._is_closed:
             return
@@ -411,7 +412,8 @@ class Parking:
     def close(self) -> None:
         """Cancels the parked waits that remain after the handler has ended. Thread-safe.
 
-        If this object has stopped the handler, the handler's remaining branches are cancelled too.
+        If the handler was ended by a sleep or by the task's cancellation, its remaining branches are
+        cancelled too.
         """
         self._is_closed = True
         if self._has_cancelled and self._root is not None:

@@ -6,13 +6,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, NoReturn
 
+# These flags are stored among the object's attribute names, where workers of version 0.5 ignore them.
 DYNAMIC: Final = "__getattr__"
+"""A flag for a `Placeholder`: the class of the object that could not be stored has ``__getattr__``."""
 TEXT: Final = "__str__"
-"""Flags that describe the original object for which a `Placeholder` stands.
-
-`DYNAMIC` means that the object's class has ``__getattr__``, and `TEXT` that the object is a string or bytes.
-The flags are stored among the object's attribute names, where workers of version 0.5 ignore them.
-"""
+"""A flag for a `Placeholder`: the object that could not be stored was a string or bytes."""
 
 
 class Placeholder:

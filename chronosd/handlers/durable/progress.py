@@ -23,7 +23,10 @@ It is small because listings read the data of every active task.
 
 
 def encode_progress(done: Any, total: Any, text: Any, data: Any) -> tuple[bytes, str]:
-    """Returns the value of `Field.PROGRESS` for a report, and a description of any invalid arguments."""
+    """Encodes the arguments of `Task.progress` as JSON for the task's hash.
+
+    Returns the JSON, and a description of any invalid arguments.
+    """
     problems = []
     if isinstance(done, Mapping) and data is None:
         problems.append("expected a number first, got a dict, which is reported as data; pass it as data=")

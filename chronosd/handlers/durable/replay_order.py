@@ -38,19 +38,20 @@ from chronosd.task import Task, running_task
 _log = logging.getLogger("chronosd.worker")
 
 _GAP: Final = 8
-"""The number of event loop iterations between the deliveries of two outcomes to the handler.
+"""The number of event loop iterations between handing two step outcomes to the handler.
 
-Each ``gather`` or ``TaskGroup`` needs two iterations to pass an outcome on.
+The gap keeps the second outcome from overtaking the first. Each nested ``gather`` or ``TaskGroup`` delays an
+outcome by two iterations.
 """
 
 _SHARE_OF_TIMEOUT: Final = 0.1
-"""The fraction of the task's timeout that a replay may spend waiting to keep steps in their stored order."""
+"""The fraction of the task's timeout for which an attempt may delay step results to order them."""
 
 _SHARE_OF_WAIT: Final = 0.5
-"""How long a replay may hold back results inside ``asyncio.wait``, as a fraction of that call's timeout.
+"""The fraction of an ``asyncio.wait``'s timeout for which results may be delayed to order them.
 
-Results are held back to keep their stored order. If that made ``asyncio.wait`` time out, chronosd could not
-notice, because that timeout cancels nothing.
+The delay must not make that call time out. Such a timeout cancels nothing, so chronosd could not detect it
+and repeat the attempt, as it does for ``asyncio.timeout``.
 """
 
 _NO_WAITING: Final = note_field("hurry")
@@ -72,9 +73,9 @@ class StoredTurn(NamedTuple):
 
 
 class Turn:
-    """The position of one async step or wait in the order in which the handler gets outcomes.
+    """Tracks one async step or wait, and its position in the order in which the handler gets outcomes.
 
-    Run the call inside this context manager, so that later outcomes stop waiting for it once it has ended.
+    Use it as a context manager around the step or wait. Leaving the context lets later turns proceed.
     """
 
     __slots__ = ("_order", "branch", "call", "future", "gather", "number", "overlaps", "past")
@@ -83,18 +84,20 @@ class Turn:
         self, order: ReplayOrder, call: Call, past: Past, branch: Branch | None, overlaps: int
     ) -> None:
         self._order, self.call, self.past, self.branch = order, call, past, branch
+        # `_begun` and `_ended` count the calls in the branches that the handler has started. If `_begun`
+        # exceeds this value, one of those calls was running when this call began, or has begun since.
         self.overlaps = overlaps
-        """How many steps and waits had ended in side branches when this call began.
+        """The value of `ReplayOrder._ended` when this step or wait began.
 
-        A side branch is an asyncio task that the handler has started. If more calls than this have begun in
-        side branches, one of them has overlapped with this call.
+        It is used to detect whether a step or wait of another branch has run at the same time.
         """
         self.number = 0
         """The turn of the call's outcome, counted from 1; 0 if the call has no turn."""
         self.gather: object | None = None
-        """Identifies the ``asyncio.gather`` that directly receives this step's or wait's result, if any.
+        """The ``asyncio.gather`` that directly receives the result; None if the step or wait has failed.
 
-        It is None if the call has failed.
+        Results for the same ``gather`` need no pause between them. The value is also None without a
+        ``gather``.
         """
         self.future: asyncio.Future[None] | None = None
         """The future on which the call waits for its turn; None if it has not had to wait."""
@@ -113,8 +116,8 @@ class ReplayOrder:
 
     Args:
         last: the highest turn that earlier attempts have assigned.
-        children: a flag for each wait whose child task may still run, keyed by the wait's name. The flag is
-            True if the handler may cancel the wait in response to the outcome of turn ``last``.
+        children: maps the name of each wait whose child may still run to a flag. True means that the replay
+            must reach the wait before turn ``last``, whose outcome may make the handler cancel the wait.
         notes: the names of the task's hash fields that are notes.
         store: writes hash fields without waiting.
     """
@@ -139,14 +142,15 @@ class ReplayOrder:
 
         A value is None until its step or wait has its outcome in this attempt.
         """
+        # These turns are fractions, to fit between real turns.
         self._wait_turns = {
             name: last + (-1 if is_early and last else 1) * count / (len(children) + 1)
             for count, (name, is_early) in enumerate(children.items(), 1)
         }
         """A reserved turn for each wait whose child may still run, keyed by the wait's name.
 
-        Later outcomes are held back until the replay has reached the wait. The turns are fractions, to fit
-        between real turns.
+        Outcomes with higher turns are held back until the replay reaches the wait. Otherwise a failure could
+        end the branch first, and nothing would stop the child.
         """
         self._pending |= dict.fromkeys(self._wait_turns.values())
         self._numbers = sorted(self._pending)
@@ -159,7 +163,7 @@ class ReplayOrder:
         self._task: Task[Any] | None = None
         self._handle: asyncio.Handle | None = None
         self._previous: Turn | None = None
-        """The step or wait whose outcome was delivered last; None once the handler has had time to get it."""
+        """The step or wait that was resumed last; reset to None after `_GAP` event loop iterations."""
         self._highest = 0
         self._ahead: set[int] = set()
         """The turns whose outcomes were delivered early, because no branch could continue without them."""
@@ -209,7 +213,10 @@ class ReplayOrder:
             self._drop_within(inner.call.field)
 
     def number(self, turn: Turn) -> int:
-        """Numbers the outcome of a step or wait. Returns the turn number; 0 if nothing ran concurrently."""
+        """Assigns the next turn number to a step or wait that has none yet, and returns its number.
+
+        Returns 0 if the call needs no turn, because no other step or wait has run at the same time.
+        """
         if not turn.number and self._is_concurrent(turn):
             turn.number = self._last = self._last + 1
         if turn.number:
@@ -217,7 +224,7 @@ class ReplayOrder:
         return turn.number
 
     def unfinished(self, name: str) -> Turn | None:
-        """Returns the `Turn` of the awaited call with this name; None once the call has its outcome."""
+        """Returns the `Turn` of the async step or wait ``name``; None once it has its outcome."""
         return self._unfinished.get(name)
 
     def _is_concurrent(self, turn: Turn) -> bool:
@@ -262,10 +269,10 @@ class ReplayOrder:
         self._advance()
 
     def _repeat_without_waiting(self, turn: Turn) -> None:
-        """Ends the attempt and runs the task again, this time without waiting to keep the order of outcomes.
+        """Ends the attempt and runs the task again. Later attempts do not wait for missing turns.
 
-        Call this if the handler cancels a step while the replay holds back that step's outcome. The delay
-        alone may have made an ``asyncio.timeout`` expire.
+        Call this if the handler cancels a step whose outcome is being held back. Holding it back may itself
+        have caused the cancellation, by making an ``asyncio.timeout`` expire.
         """
         if self._suspension.is_live and _NO_WAITING not in self._notes:
             self._store({_NO_WAITING: FORGOTTEN})
@@ -290,18 +297,16 @@ class ReplayOrder:
         return self._pending.get(self._first()) is None
 
     def _follows_at_once(self, turn: Turn) -> bool:
-        """Whether the outcome of a step or wait may be delivered without a pause after the previous one.
-
-        The pause of a few event loop iterations keeps two outcomes from overtaking each other. It is not
-        needed if both go to the same ``gather``, which hides their order.
-        """
+        """Whether the outcome of a step or wait may be delivered without a pause after the previous one."""
+        # The pause keeps an outcome from overtaking the previous one on its way to the handler. Two results
+        # for the same `gather` need no pause, because `gather` returns them together.
         previous = self._previous
         return previous is None or (turn.gather is not None and turn.gather is previous.gather)
 
     def _advance(self) -> None:
         """Resumes the step or wait whose turn is next, if its outcome is ready.
 
-        Otherwise starts watching the branches, to skip that turn if none can reach it.
+        Otherwise starts a timer, which skips the turn if the handler never calls that step or wait.
         """
         if not self._waiting or self._loop is None or self._loop.is_closed():
             return
@@ -367,7 +372,10 @@ class ReplayOrder:
             self._schedule(poll_s, self._watch, before_s, began_at, poll_s, snapshot if is_idle else None)
 
     def _may_get_lock(self, snapshot: Snapshot) -> bool:
-        """Whether a branch waits for a lock that an asyncio task outside this attempt seems to share."""
+        """Whether a blocked branch may still get its lock, because an unrelated asyncio task can release it.
+
+        This is assumed once such a task has been seen holding a lock that a branch waits for.
+        """
         locks = snapshot.locks()
         if locks and not self._shares_lock:
             self._shares_lock = is_held_elsewhere(locks, snapshot.awaited)

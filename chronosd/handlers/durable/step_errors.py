@@ -49,18 +49,18 @@ MAX_ERRORS: Final = 1000
 """
 
 _BODIES_BYTES: Final = MAX_ERRORS_BYTES // 4
+"""The total size of a task's stored step errors beyond which new errors lose long HTTP bodies."""
 _DETAILS_BYTES: Final = MAX_ERRORS_BYTES // 2
-"""Two thresholds for the total size of a task's stored step errors, in bytes.
+"""The total size of a task's stored step errors beyond which new errors lose stacks and long strings.
 
-Beyond `_BODIES_BYTES`, new errors are stored without long HTTP bodies. Beyond `_DETAILS_BYTES`, they also
-lose their stacks and long strings. More errors then fit.
+More errors then fit.
 """
 
 _WARNED: Final = note_field("warned")
 _ACTED_ON: Final = b'{"acted":true}\n'
-"""Overwrites the stored error of a failed step, so that the retry calls the step with a warning.
+"""The value that replaces a step's stored error if the handler has reacted to it, as with a refund.
 
-It is used if the handler seems to have reacted to the error with another step, such as a refund.
+The retry calls the step again, as for `FORGOTTEN`, but also logs a warning.
 """
 
 _MAX_LINKS: Final = 5000
@@ -90,10 +90,9 @@ class _Raised:
 
     field: str
     source: object
-    """The object that identifies the exception: the `Call` of the step or wait that has raised it.
+    """Identifies the exception: the `Call` that has raised it, or for a failed child the exception itself.
 
-    A step's exception itself is not kept, because its frames may use much memory. Only for a failed child is
-    this the exception.
+    A step's exception is not kept, because its frames may use much memory.
     """
     origin: _Origin
     branch: weakref.ref[object]
@@ -111,8 +110,9 @@ _failed_child: ContextVar[_Raised | None] = ContextVar("chronosd_failed_child", 
 
 
 class StepErrors:
-    """Stores and replays the errors of one task's steps, and decides which of them a retry forgets.
+    """Stores the errors of one task's steps, and raises them again in replays.
 
+    After a failed attempt, it decides which errors to erase, so that the retry calls their steps again.
     ``fields`` are the hash fields that earlier attempts have stored.
     """
 
@@ -134,7 +134,7 @@ class StepErrors:
         This lets the exception be traced to its step even if its traceback has been removed.
         """
         self._begun: dict[Hashable, int] = {}
-        """For each call site of a step, how many exceptions this attempt had recorded at its latest call.
+        """Maps each call site to the number of exceptions recorded before a step last began there.
 
         This shows whether a step has begun after a given error. ``task.run`` and ``task.first`` share the key
         None.
@@ -143,13 +143,13 @@ class StepErrors:
         self._has_warned = _WARNED in fields
         self._repeated: set[str] = set()
         self._reached: set[str] = set()
-        """The `Call.field` of each stored error whose step this attempt has called so far."""
+        """The hash fields of the stored errors that this attempt's replay has reached so far."""
         self._abandoned: set[str] = set()
         self.reopened: dict[str, bytes] = {}
-        """For each failed child, the state of its wait without the failure, keyed by the wait's hash field.
+        """The values that reset the waits for failed children to "unfinished", keyed by hash field.
 
-        These states are stored if a failure archives the parent, so that running the parent again checks its
-        children again. Handled failures are left out.
+        They are stored if the parent is archived, so that a rerun of the parent checks its children again.
+        Failures that the handler has handled are left out.
         """
 
     def begin(self, name: str, outer_field: str) -> Call:
@@ -164,9 +164,9 @@ class StepErrors:
         return Call(name, error_field(f"{scope}{self._counts[scope, name]}", name))
 
     def turns(self) -> Iterator[tuple[int, Call]]:
-        """Yields the turn and the call of each stored error that has a turn.
+        """Yields (turn, `Call`) for each stored failure of a step that ran concurrently with others.
 
-        Only concurrent calls have turns: see `chronosd.handlers.durable.replay_order`.
+        Other steps have no turns: see `chronosd.handlers.durable.replay_order`.
         """
         for field, raw in list(self._stored.items()):
             if number := orjson.loads(raw).get("turn"):
@@ -183,9 +183,9 @@ class StepErrors:
         return "ended" if "raised" in form else "cancelled" if "cancelled_after" in form else "repeated"
 
     def cancelled_after(self, call: Call) -> float | None:
-        """Returns the seconds after which the handler cancelled this step or wait in an earlier attempt.
+        """Returns how many seconds this step or wait had run when an earlier attempt cancelled it.
 
-        Returns None if the handler did not.
+        A handler may do so with ``asyncio.timeout``, for example. Returns None if the call was not cancelled.
         """
         after_s: float | None = self._form(call.field).get("cancelled_after")
         return after_s
@@ -250,10 +250,10 @@ class StepErrors:
         return {_WARNED: FORGOTTEN}
 
     def has_left_path(self, call: Call) -> bool:
-        """Whether a step that has just succeeded contradicts what an earlier attempt did after it failed.
+        """Whether a step has succeeded although an earlier attempt has already reacted to its failure.
 
-        For example, the handler has cancelled an order because a payment failed. The error cannot be
-        replayed, so the payment is tried again, and succeeds.
+        For example, a payment failed, so the handler cancelled the order. The payment's error was too large
+        to store, so the replay calls the step again, and this time the payment succeeds.
         """
         form = self._form(call.field) if call.field in self._repeated else {}
         if not form.get("acted"):
@@ -276,14 +276,14 @@ class StepErrors:
     ) -> bytes | None:
         """Records the error that a step has raised, and returns the JSON to store for it.
 
-        Returns None if the task has too many errors, or if this call was repeated because its stored error
-        could not be replayed.
+        Returns None if the task has too many errors, or if the call's earlier error is to stay stored.
 
         Args:
             call_site: the lines of code that call the step.
             turn: the error's turn; 0 if the step was not concurrent.
             called: the `fingerprint` of the step's function and arguments.
         """
+        # If this call was repeated because its stored error could not be replayed, that error stays.
         self._note(call.field, call, "error", call_site)
         self._latest = error, call
         if call.field in self._repeated:
@@ -326,8 +326,8 @@ class StepErrors:
     def record_child(self, field: str, error: BaseException, reopened: bytes) -> None:
         """Records that a child task has failed. ``field`` is the hash field of the wait for that child.
 
-        ``reopened`` is the wait's state without the failure. If the handler does not handle the failure, that
-        state is restored, so that a rerun waits for the child again.
+        ``reopened`` is the value that resets the wait to "unfinished". It is stored if the failure archives
+        the parent, so that a rerun waits for the child again.
         """
         # All `SubtaskFailed` errors of the attempt share this dict, because `gather` raises only one.
         self.reopened[field] = reopened
@@ -373,8 +373,8 @@ class StepErrors:
     def note_reaction(self, call_site: Hashable) -> dict[str, bytes]:
         """Records that the handler begins a step or a child task. Returns the hash fields to store.
 
-        If that happens in an ``except`` or ``finally`` block, the step errors that led to the block are
-        marked as *acted on*.
+        Inside an ``except`` or ``finally`` block, this counts as a reaction to the step errors that led
+        there. A retry that calls those failed steps again then logs a warning.
         """
         if not self._raised:
             return {}
@@ -392,9 +392,10 @@ class StepErrors:
         return fields
 
     def note_progress(self, root: object) -> None:
-        """Marks the current branch's step errors as handled, because the branch has continued past them.
+        """Marks the current branch's step errors as handled, because the branch has gone on to other work.
 
-        ``root`` is the asyncio task that runs the handler function.
+        If the current branch is ``root``, the handler's own asyncio task, this may include the errors of
+        finished branches.
         """
         if not self._unhandled:
             return
@@ -417,10 +418,9 @@ class StepErrors:
         return {raised for error in errors for raised in self._origins(error)}
 
     def _origins(self, error: BaseException) -> list[_Raised]:
-        """Returns the records of the steps and waits that have raised ``error``.
-
-        Each is identified by the local variable ``call`` of its frame in the traceback.
-        """
+        """Returns the records of the steps and waits that have raised ``error``."""
+        # The functions that run steps and waits keep their `Call` in a local variable `call`, so the
+        # traceback's frames reveal it.
         frames = (frame for frame, _ in walk_tb(error.__traceback__))
         sources = [frame.f_locals.get("call") for frame in frames if is_of_handlers(frame)]
         latest = self._latest
@@ -444,7 +444,10 @@ class StepErrors:
         return {raised.field.partition(" ")[2] for raised in origins}
 
     def repeats_acted_on(self, error: BaseException, forgotten: Mapping[str, bytes]) -> bool:
-        """Whether a retry would repeat a failed step to which the handler seems to have reacted.
+        """Whether a retry would repeat a failed step after the handler has reacted to the failure.
+
+        A reaction is another step or child that began after the failure, such as a refund in an ``except``
+        block.
 
         Args:
             error: the exception that has ended this attempt.
@@ -489,10 +492,10 @@ class StepErrors:
         }
 
     def _collected_with(self, fatal: set[_Raised]) -> set[_Raised]:
-        """Returns the step errors that one loop has collected together with an error that ended the attempt.
+        """Returns the step errors that were caught in the same loop as an error in ``fatal``.
 
-        For example, a loop appends its errors to a list, and the handler ends with ``raise errors[0]``. That
-        error is in ``fatal``, and the result has the whole list.
+        ``fatal`` has the errors that ended the attempt. For example, a loop appends its errors to a list, and
+        the handler ends with ``raise errors[0]``. The result then has the whole list.
         """
         errors = (raised for raised in self._raised.values() if raised.origin == "error")
         # If an `except` block has begun a step or child, its error was dealt with, and not just collected.
@@ -501,9 +504,9 @@ class StepErrors:
         return {raised for raised in collected if raised.call_site in call_sites}
 
     def _is_followed(self, raised: _Raised) -> bool:
-        """Whether the handler has begun another step or a child since this step error.
+        """Whether the handler has begun another step or a child since the error ``raised``.
 
-        Further calls from the failed step's own line, as in a loop, do not count.
+        Steps that are called from the same source line as the failed step, as in a loop, do not count.
         """
         begun = self._begun.items()
         return any(noted > raised.number for call_site, noted in begun if call_site != raised.call_site)
@@ -525,9 +528,9 @@ def scope_within(outer_field: str) -> str:
 
 
 def scope_of(field: str) -> str:
-    """Extracts the outer step's checksum from the name of a nested call's hash field.
+    """Returns the part of a hash field's name that identifies the enclosing step (see `scope_within`).
 
-    Returns an empty string if the call is not nested.
+    The result is empty if the field's step or wait is not nested in another step.
     """
     scope, dot, _ = field.partition(" ")[0].removeprefix(error_field("", "").rstrip(" ")).rpartition(".")
     return scope + dot

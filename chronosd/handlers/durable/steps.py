@@ -184,8 +184,8 @@ class Steps:
     async def _outcome_in_turn(self, step: _Step, work: Work, turn: Turn) -> tuple[bytes, str]:
         """Runs or replays an async step, and waits until it is the step's turn to end.
 
-        Raises the step's error, or returns the JSON of its result and a message. If the message is not empty,
-        the caller must archive the task with it.
+        Raises the step's error, or returns the JSON of its result and an error text. The text is empty unless
+        encoding has altered the result, in which case the caller must archive the task.
         """
         ledger, call, field, store = self.ledger, turn.call, Field.STEP + step.name, self._store
         try:
@@ -266,11 +266,11 @@ class Steps:
             ledger.refuse(step.name, error)
 
     def _encoded(self, step: _Step, work: Work, value: Any) -> tuple[bytes, str]:
-        """Encodes a step's result. Returns its JSON, and an error message that is normally empty.
+        """Encodes a step's result. Returns its JSON, and an error text that is normally empty.
 
-        The message reports that JSON has altered the result, as by turning dict keys into strings. The caller
-        must then store the JSON, and archive the task. If the result cannot be encoded at all, this method
-        ends the attempt.
+        If encoding has altered the result, as by turning dict keys into strings, the text says so. In that
+        case the caller must still store the JSON, and archive the task. If the result cannot be encoded at
+        all, this method ends the attempt.
         """
         if work.is_cut_short:  # the function has swallowed the exception that ends the attempt
             self.ledger.suspension.check()

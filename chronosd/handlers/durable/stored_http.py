@@ -46,7 +46,8 @@ def encode_http(
     Args:
         attributes: the error's attributes, keyed by name.
         longest_body: the maximum size of the response's body, in bytes. A longer body is left out.
-        encode_error: encodes the error that ``response.json()`` raises.
+        encode_error: encodes an exception. If the body is not JSON, the exception from ``response.json()``
+            is stored, so that a replay can raise it too.
     """
     encoders: dict[str, Callable[[Any], _Form]] = {
         "headers": _encode_headers,
@@ -65,9 +66,10 @@ def encode_http(
 
 
 def _encode_headers(headers: Any) -> _Form:
-    """Encodes HTTP headers: their names, the values that are safe to store, and how lookups behave.
+    """Encodes HTTP headers as a JSON object, with their names and the values that are safe to store.
 
-    May raise any `Exception`.
+    It also notes whether names are case-sensitive, and whether a missing header gives None. May raise any
+    `Exception`.
     """
     if isinstance(headers, _Headers):  # a replayed error has propagated out of an enclosing step
         return headers._form
@@ -121,9 +123,10 @@ def _encode_body(response: Any, longest: int) -> _Form:
 
 
 def _encode_decoding(response: Any, body: _Form, encode_error: _EncodeError) -> _Form:
-    """Encodes what ``response.json()`` does, so that a replayed HTTP error can imitate it.
+    """Calls ``response.json()`` and encodes what happens, so that a replayed HTTP error can imitate it.
 
-    The result says either whether the method decodes the stored ``body``, or which exception it raises.
+    If the call raises, the result has the exception. Otherwise it says whether the call returns the parsed
+    ``body``.
     """
     if type(vars(response).get("_content")) is not bytes or (text := _text_of(body)) is None:
         return {}

@@ -44,8 +44,8 @@ _log = logging.getLogger("chronosd.worker")
 _UNWIND_S: Final = 0.5
 """How long a task that goes to sleep waits for its cancelled branches to end, in seconds.
 
-A branch that takes longer might still call a step in ``finally``. To be safe, chronosd assumes that such a
-task has a clean-up.
+A slower branch might still call a step in ``finally``. If such a task is cancelled later, it is therefore
+woken to clean up, and not archived at once.
 """
 
 
@@ -89,7 +89,7 @@ class Suspension:
         self._first_wait = Wait()
         self._is_provisional = self._has_noted_stop = self._has_warned_of_stop = False
         self._around: set[str] = set()
-        """The names of the steps within whose functions the attempt was frozen."""
+        """The names of the steps that enclosed a nested step or wait when the attempt was frozen."""
 
     @property
     def is_frozen(self) -> bool:
@@ -185,10 +185,10 @@ class Suspension:
         raise self._freeze([])
 
     async def hold_refused(self, work: Work, ending: Sleep) -> None:
-        """Parks the current branch if chronosd is about to archive the task, as for an unstorable result.
+        """Lets the other branches finish their steps before chronosd archives the task.
 
-        The other branches can then finish their steps before the handler is cancelled. ``ending`` is the
-        exception that ends the attempt.
+        If a step has ended the attempt with `refuse`, as for an unstorable result, this parks the current
+        branch until the handler is cancelled. ``ending`` is the exception that ends the attempt.
         """
         root, loop = self.root, asyncio.get_running_loop()
         if (
@@ -239,9 +239,9 @@ class Suspension:
             )
 
     def _note_stop(self) -> None:
-        """If the worker has interrupted the attempt, records which steps and waits were running then.
+        """Records which steps and waits were running when the worker interrupted the attempt, if it has.
 
-        Call this just before a step or wait begins or raises, while the same calls are still running.
+        Call this just before a step or wait begins or raises, because that changes the set of running calls.
         """
         if self._has_noted_stop or not self._stopped_by:
             return
@@ -250,9 +250,9 @@ class Suspension:
         self.clean_up.note_stop([work.name for work in working], around)
 
     def detect_clean_up(self) -> None:
-        """Looks for a clean-up in the functions that are calling the current step or wait.
+        """Notes that the handler seems to have a clean-up, if its code mentions e.g. ``CancelledError``.
 
-        If one of them mentions a class such as ``CancelledError``, this sets `CleanUp.is_named`.
+        It checks the functions that are calling the current step or wait, and sets `CleanUp.is_named`.
         """
         if self.clean_up.is_named:
             return
@@ -263,11 +263,13 @@ class Suspension:
             self.clean_up.is_named = True
 
     async def inspect_open_blocks(self) -> None:
-        """Marks the task as having a clean-up if an ``async with`` block around the current wait has one.
+        """Looks for a clean-up in the ``async with`` blocks around the current wait.
 
-        The sign is that the code of its ``__aexit__`` mentions ``CancelledError`` or ``Interrupted``. This
-        yields to the event loop, because only a suspended branch shows its open blocks.
+        The task counts as having a clean-up if an ``__aexit__`` mentions ``CancelledError`` or
+        ``Interrupted``.
         """
+        # The context managers of a branch can be inspected only while it is suspended, so yield to the event
+        # loop.
         branches = filter(None, [asyncio.current_task()])
 
         def inspect_blocks() -> None:
@@ -282,11 +284,13 @@ class Suspension:
         self.clean_up.note_stop_before(name, [member.name for member in outer.lineage()] if outer else [])
 
     def interrupt_if_waiting(self) -> None:
-        """Freezes an interrupted attempt, if its clean-up has to be left to the next attempt.
+        """Freezes the attempt if the task was cancelled while its handler was in a wait or still replaying.
 
-        The usual case is a task that is cancelled while its handler is in a wait, or is still replaying. The
-        next attempt cleans up from the right point, and can survive a crash.
+        The next attempt then runs the clean-up. An attempt that was started to clean up is frozen too, if it
+        is interrupted before the clean-up has begun.
         """
+        # Leaving the clean-up to the next attempt lets it begin at the call where the task was waiting, and
+        # survive a crash.
         if self.is_frozen or not (stopped_by := self._stopped_by):
             return
         clean_up, unfinished = self.clean_up, [work for work in list(self._working) if work.is_unfinished]
@@ -356,9 +360,9 @@ class Suspension:
         self.branch_errors = [] if self.is_frozen else parking.errors
 
     async def park(self, work: Work, sleep: Sleep) -> None:
-        """Suspends the current branch until it is time to check again whether the wait ``work`` is over.
+        """Suspends the current branch until its wait should poll again. ``work`` is that wait's record.
 
-        If the attempt ends first, raises the exception that ends it.
+        If the attempt ends first, raises `Sleep` or the cancellation.
         """
         self.check()
         if self.is_over:
@@ -391,7 +395,10 @@ class Suspension:
         return Work(field, self._working, self._note_stop, self._work_ended)
 
     def count_running(self) -> int:
-        """Counts the running steps and waits, except parked ones and steps that enclose another call."""
+        """Counts the steps and waits that are running and not parked.
+
+        Of nested calls, the innermost counts.
+        """
         working = list(self._working)
         return len({work for work in working if not work.parked} - {work.outer for work in working})
 
@@ -415,8 +422,8 @@ class Suspension:
     def shorten(self) -> dict[str, bytes]:
         """Finalizes the sleep in `outcome`, if the attempt has ended with one. Call this after `close`.
 
-        If another branch or thread may have had more to do, the sleep is shortened. Returns the hash fields
-        that the caller must store.
+        If the sleep has cut off another branch or thread, it is shortened, so that this work soon resumes.
+        Returns the hash fields that the caller must store.
         """
         if not isinstance(self.outcome, Sleeping):
             return {}

@@ -20,11 +20,14 @@ class TakenSignals:
     def __init__(self, results: Mapping[str, bytes], waits: Mapping[str, Wait]) -> None:
         self._results = results
         self._owners: dict[tuple[str, int], str] = {}
-        """The hash field of the wait that has got the n-th value sent to a signal, by ``(signal, n)``."""
+        """Maps (signal, position of a value) to the hash field of the wait that has received that value."""
         self._lowest: dict[str, int] = {}
         """For each signal's list of values, a position before which all values have been received."""
         self.releases = 0
-        """How often a signal's value has become unread again, because its wait was cancelled."""
+        """The number of signal values that cancelled waits have given back.
+
+        If it changes during a read, an older value may be available again.
+        """
         for field, raw in list(results.items()):
             if signal_result := SignalResult.of(raw):
                 self._owners[signal_result.signal, signal_result.position] = field
@@ -48,7 +51,10 @@ class TakenSignals:
         return self._owners.setdefault((signal, position), field) == field
 
     def release(self, step: str) -> bool:
-        """Frees the signal's value that a step has claimed but not returned. Returns False if it has none."""
+        """Undoes `claim`: makes the signal value assigned to ``step`` available to other steps again.
+
+        Returns False if the step has no value.
+        """
         claimed = [value for value, field in list(self._owners.items()) if field == Field.STEP + step]
         for value in claimed:
             del self._owners[value]

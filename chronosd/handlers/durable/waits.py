@@ -75,10 +75,9 @@ class Waiting(NamedTuple):
     It runs after the result is stored. Each replay runs it again, in case the worker crashed in between.
     """
     unbegun: Wait | None = None
-    """The initial state of a wait that can receive a signal; None for other waits.
+    """The state of the wait before its first poll; None unless the wait can receive a signal.
 
-    If the handler cancels the wait after it has taken a value, the wait is reset to this state, so that
-    another wait can receive the signal's value.
+    A cancelled wait is reset to this state if it has already taken a signal's value, which frees that value.
     """
     stop: Stop | None = None
     """Cancels the wait's child tasks; None if the wait cannot have any."""
@@ -116,10 +115,10 @@ class Waits:
                 await drive_async(check())
 
     def sleep(self, name: str, delay: str | float | timedelta, caller: FrameType) -> Awaitable[None]:
-        """Implements `chronosd.Task.sleep`: ends the attempt, unless the timer ``name`` has expired.
+        """Implements `chronosd.Task.sleep`: ends the attempt, unless this sleep is already over.
 
-        ``caller`` is the frame that has called `Task.sleep`. If it omits the ``await``, the task still
-        sleeps.
+        ``caller`` is the frame that has called `Task.sleep`. The task sleeps even if the handler forgets
+        ``await``.
         """
         ledger = self._ledger
         try:
@@ -196,9 +195,9 @@ class Waits:
         return read()
 
     def admit(self, call: Call, work: Work) -> None:
-        """Prepares a sync step or wait to run, or raises the task's cancellation.
+        """Returns once a sync step or wait may begin, or raises the task's cancellation.
 
-        The child tasks of cancelled waits are stopped first. ``work`` is the record of the running call.
+        Before new work, it stops the children of cancelled waits, and stores the notes for a later clean-up.
         """
         ledger = self._ledger
         if not ledger.reach(call, work):
@@ -349,9 +348,9 @@ class Waits:
     def _give_back(self, name: str, unbegun: Wait) -> None:
         """Releases the signal's value that a cancelled wait has taken, so that another wait can receive it.
 
-        The wait is reset to its initial state ``unbegun``, even if the value is already being stored as the
-        wait's result.
+        ``unbegun`` is the wait's initial state, to which it is reset.
         """
+        # The value may already be on its way to Redis as the wait's result. Storing `unbegun` overwrites it.
         ledger, field = self._ledger, Field.STEP + name
         if ledger.taken.release(name):
             ledger.fields.pop(field, None)
@@ -401,7 +400,8 @@ class Waits:
         self._ledger.waits[Field.STEP + name] = wait
 
     def store_failure(self, name: str, wait: Wait) -> Calls[None]:
-        """Stores the failure of a child together with its turn, so that a crash cannot separate them."""
+        """Stores a wait whose child has failed, and the wait's turn, in one write."""
+        # With two writes, a crash could leave the failure without its turn.
         ledger = self._ledger
         if ledger.is_async():
             ledger.store_soon(ledger.turn_fields(ledger.order.unfinished(wait.race or name)))

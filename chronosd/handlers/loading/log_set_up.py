@@ -32,9 +32,10 @@ class HandlerTests:
 
     @contextmanager
     def recording(self) -> Iterator[None]:
-        """Returns a context that records the calls of ``Logger.hasHandlers``, for `warnings`.
+        """Returns a context that records where the application calls ``Logger.hasHandlers``.
 
-        A call counts if it is true only because of the daemon's own logging handler. Its result is unchanged.
+        It records only calls that find nothing but the daemon's own logging handler, and changes no return
+        value. `HandlerTests.warnings` reports on them.
         """
         original = logging.Logger.hasHandlers
 

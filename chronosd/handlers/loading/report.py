@@ -89,10 +89,10 @@ def _key(schedule: Schedule, handler: Handler) -> str | None:
 
 
 def _hashes(schedule: Schedule, handler: Handler) -> dict[str, Any]:
-    """Returns the hashes by which ``unique`` matches a schedule's tasks with equal function calls.
+    """Returns the hashes that let ``unique`` treat a schedule's task and a direct call as duplicates.
 
-    A function call adds the default arguments to its payload, but a schedule does not. The hashes are
-    therefore computed with the defaults. A hash is left out if that makes no difference.
+    A direct call's payload includes the default arguments, so the hashes are computed with the defaults. A
+    hash is left out if it equals the hash without the defaults.
     """
     declaration, hashed, found = handler.declaration, schedule.payload, {}
     if declaration is None:
