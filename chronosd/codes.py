@@ -44,14 +44,14 @@ class Harm(Enum):
     """The kind of harm that a problem does, by which ``doctor`` and the console sort problems."""
 
     BY_COUNT = auto()
-    """The more tasks the problem affects, the higher ``doctor`` lists it.
+    """``doctor`` ranks the problem by the number of tasks that it affects.
 
-    The tasks count for less if ``doctor`` rates the problem as a warning, because they are only delayed.
+    A warning ranks lower than an error with as many tasks, because a warning's tasks are only delayed.
     """
     STOPS_QUEUE = auto()
     """The problem stops a whole queue or worker, so ``doctor`` lists such an error at the top."""
     NEEDS_OPERATOR = auto()
-    """Work stays undone until an operator acts, so the tasks count in full even if it is only a warning."""
+    """Work stays undone until an operator acts, so ``doctor`` ranks even a warning like an error."""
     STANDING = auto()
     """The warning describes a lasting condition. The console does not list it as urgent."""
 

@@ -65,10 +65,8 @@ def meaning_with_old_keys(meaning: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def crash_evidence(at: float, worker: str, error: str, stack: str) -> dict[str, Any]:
-    """Builds an item of ``TaskDetails.evidence`` from an attempt that ended with the death of its worker.
-
-    The signal or exit code is parsed from ``error``, because stored attempts have it only there.
-    """
+    """Builds an item of ``TaskDetails.evidence`` for an attempt whose worker has died."""
+    # A stored attempt has no field for the signal or exit code, so they are parsed from the error's text.
     evidence: dict[str, Any] = {"at": at, "cause": error, "worker": worker}
     if found := re.search(
         r"(?:killed by signal (?P<signal>\d+)|exited with code (?P<exit_code>\d+)).*", error

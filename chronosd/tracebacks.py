@@ -103,7 +103,11 @@ def fold_libraries(text: str) -> str:
 
 
 def _worth_showing(stacks: list[list[int]], library: dict[int, str]) -> set[int]:
-    """Returns the indexes of the stack frames that may be the application's code, for `fold_libraries`."""
+    """Returns the indexes of the frames that a shortened traceback keeps as the application's code.
+
+    ``stacks`` has the frame indexes of each exception. ``library`` maps an index to the name of the frame's
+    library, which is empty for the application.
+    """
     # An installed package may be the application's too: if the application calls it directly, or if it is the
     # outermost package of the last exception. Each stack keeps its last frame in such a package.
     called: set[str] = set()

@@ -105,7 +105,10 @@ def _remove_wrong_tasks(tree: Tree) -> None:
 
 
 def _remove(data: dict[str, Any], loc: Loc) -> bool:
-    """Removes the value at *loc*, or else the list or section around it. Returns False if there is none."""
+    """Removes the value at *loc* from *data*, and returns whether anything was removed.
+
+    If the value is missing or is a list item, the nearest enclosing key is removed instead.
+    """
     for size in range(len(loc), 0, -1):
         section, key = at(data, loc[: size - 1]), loc[size - 1]
         if isinstance(section, dict) and key in section:

@@ -18,7 +18,10 @@ from chronosd.ipc.row_locks import try_lock, unlock
 
 _BYTES = 8
 _PAUSE_NS = 20_000_000
-"""Two last attempts in one worker count as one long attempt if the gap between them is at most this."""
+"""The longest gap between two last attempts for which a worker still counts as continuously busy.
+
+The supervisor replaces a worker that last attempts keep busy for long.
+"""
 
 
 class LastAttemptLock:

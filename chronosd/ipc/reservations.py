@@ -64,9 +64,9 @@ class Reservation(NamedTuple):
     is_exhausted: bool = False
     """Whether the host or container was nearly out of memory at the worker's last report."""
     kinds: Mapping[int, int] = MappingProxyType({})
-    """The task kinds that are running in this worker, as a mapping from a name's checksum to seconds.
+    """For each kind that runs in this worker, the seconds for which it has run without a task ending.
 
-    The seconds say how long the kind has been running here without any of its tasks ending.
+    The keys are checksums of the kinds' names.
     """
 
 
@@ -90,10 +90,11 @@ class Reservations:
     def take_abandoned(self) -> list[Reservation]:
         """Returns the last memory reservations of workers that were killed while they ran tasks.
 
-        Call it before any `publish`. Workers that start later may get some of the same reservations.
+        Call it before any `publish`.
         """
         abandoned, self._abandoned = self._abandoned, {}
-        # Move into one killed worker's record, so that `publish` overwrites it. The others stay in the table.
+        # Move into one killed worker's record, so that `publish` overwrites it. The other records stay in the
+        # table, so workers that start later may get them too.
         for row in abandoned:
             if try_lock(self._fd, row):
                 self._leave_row()

@@ -86,8 +86,8 @@ class Tally:
     def ended(self, queue: int, kind: str, outcome: int, board_row: int, started_ns: int, now_ns: int) -> int:
         """Records the duration of a handler that has ended, and how long its task was pending before.
 
-        Returns the index of the cell that counts the outcome once Redis has confirmed it. Instants are
-        monotonic.
+        Returns the index of the counter for ``outcome``, to be incremented once Redis has stored the outcome.
+        Instants are monotonic.
         """
         row = self._rows[queue].get(kind) or self._find(queue, kind)
         cells = self._cells
@@ -118,7 +118,7 @@ class Tally:
         self._cells[counter] += 1
 
     def instead(self, counter: int, end: int) -> int:
-        """Returns the index of another counter for the same queue and kind: the one for outcome ``end``."""
+        """Returns the index of the counter for outcome ``end``, in the same queue and kind as ``counter``."""
         _, rows_at = _offsets(self._board)
         return rows_at + (counter - rows_at) // _ROW * _ROW + _COUNTS + end
 

@@ -244,7 +244,7 @@ _SENTENCES: Mapping[str, Callable[[Fields], str]] = {
 def _edit(*, clear: bool = False) -> str:
     """Returns the name of the edited file that ``run --reload`` has noticed; empty if there is none.
 
-    ``clear`` erases the name, so that only one log line reports the edit.
+    With ``clear``, later calls return an empty string until the next edit, so that the edit is logged once.
     """
     with suppress(KeyError, OSError):
         record = Path(os.environ[EDIT_VARIABLE])

@@ -58,9 +58,10 @@ class AwaitedTasks:
             log.warning("new workers wait for running tasks", tasks=self._task_lookup.describe(entries))
 
     def tasks(self, now: float) -> list[AwaitedTask]:
-        """Returns the running tasks that keep new workers from starting: at most `_MAX_LISTED`, oldest first.
+        """Returns the running tasks that delay new workers: at most `_MAX_LISTED`, oldest first.
 
-        Outside a reload, a task is omitted until it has delayed a new worker for `_WARN_AFTER_S`.
+        With ``overlap_workers: false``, a new worker waits until its predecessor has finished its tasks.
+        Outside a reload, only delays of at least `_WARN_AFTER_S` count.
         """
         found = (self._describe(worker, row, now) for worker, row in self._oldest())
         return [task for task in found if task.is_reload or task.awaited_s >= _WARN_AFTER_S]

@@ -103,8 +103,8 @@ def differences(
 
     Args:
         exact_keys: report it as `Severity.UNSTORABLE` if a dict key such as ``1`` arrives as a string.
-        exact: report conversions too, such as ``"5"`` to ``5``. Changes by validators remain exempt. So do
-            conversions to a declared collection type, such as a tuple to a list.
+        exact: also report conversions such as ``"5"`` to ``5``, unless a validator makes them or they only
+            change a collection's type, as from tuple to list.
         name: what errors call the value.
     """
     if type(sent) is dict and type(arrived) is declared and not (exact_keys or exact) and has_fields(arrived):
@@ -219,7 +219,10 @@ def _compare_fields(
 
 
 def _supplied_fields(sent: Any) -> set[str]:
-    """Returns the fields that a model or dataclass has filled in itself, as from constant defaults."""
+    """Returns the names of the fields of a model or dataclass that the caller has not set.
+
+    For a dataclass, these have ``init=False``. For a model, they equal their default or have ``exclude``.
+    """
     if not is_model(sent):
         return {field.name for field in dataclasses.fields(sent) if not field.init}
     return {

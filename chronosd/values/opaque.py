@@ -15,12 +15,15 @@ from typing import Any
 OPAQUE = "chronosd:opaque"
 RETRIES = "chronosd:retries"
 SENT = "chronosd:sent"
-"""A key in the result of a task with the header `FROM_FORM`. Its value is the new Celery task's id."""
-FROM_FORM = "chronosd:form"
-"""The header of a task with which the console's enqueue form starts a Celery task.
+"""The key under which a sender's result holds the id of the Celery task that it has sent.
 
-The console's task only sends Celery's message, and returns the new id. This is a header because chronosd
-1.1.0 would reject an extra argument.
+Only senders from the console's enqueue form return this result.
+"""
+FROM_FORM = "chronosd:form"
+"""The header that marks a sender as coming from the console's enqueue form.
+
+Such a sender returns the id of the Celery task that it sends. The mark is not an argument, because chronosd
+1.1.0 would reject that.
 """
 CALL_FORM = '{"args": [...], "kwargs": {...}}'
 
@@ -61,6 +64,6 @@ def without_opaque(args: Any) -> Any:
 
 
 def before_opaque(start: str) -> str:
-    """Prepares truncated JSON arguments for display: hides a Celery task's raw message and retries."""
+    """Returns the start of a task's JSON arguments without Celery's raw message and retry count."""
     shown = start.partition(_KEY)[0]
     return "{" + shown.partition(",")[2] if shown.startswith(f'{{"{RETRIES}":') else shown

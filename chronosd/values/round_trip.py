@@ -91,12 +91,12 @@ def encode_exactly(
     Unlike :func:`encode_as`, it rejects conversions such as ``"5"`` to an ``int``, and models that change
     when they are validated again. Where no type is declared, it accepts only JSON values.
 
-    It tolerates changes that the application's own serializers make. It only warns of a field that is lost,
-    as when the declared class lacks it.
+    Two changes are allowed: one made by the application's own serializer, and the loss of a field, which
+    causes a warning.
 
     Args:
-        is_default: also reject those changes and lost fields, and Django's lazy strings. Pass it for a
-            parameter's default, which need not be sent, because the worker has its own.
+        is_default: the value is a parameter's default. Neither change is then allowed, nor is a lazy string
+            of Django, since the caller can omit the argument instead.
     """
     check_size(value, name, max_bytes)
     if is_default and any(is_lazy_text(part) for _, part in walk(value, name)):
@@ -220,10 +220,10 @@ def _warn(encoder: Encoder, part: Any, declared: Any, problem: str) -> None:
 
 
 def is_first_warning(name: str, value: Any, declared: Any = Any) -> bool:
-    """Whether this process has yet to warn that JSON changes such a value. Records the warning.
+    """Whether to warn that JSON changes ``value``, which is true only the first time in this process.
 
-    Values are alike if they have the same name in messages, class and declared type. After `_MAX_WARNINGS`
-    warnings, it always returns False.
+    Each combination of ``name``, the value's class and ``declared`` gets one warning, up to `_MAX_WARNINGS`
+    in all.
     """
     key = name, repr(type(value)), repr(declared)
     if key in _warned or len(_warned) >= _MAX_WARNINGS:

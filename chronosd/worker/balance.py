@@ -26,7 +26,7 @@ WAIT_S = 0.1
 """How long a worker leaves tasks for another worker of its pool, before it stops counting on that worker."""
 
 COMPUTING_WAIT_S = 1.0
-"""How long a CPU-bound worker waits for a less loaded worker to fetch its share of a burst.
+"""How long a CPU-bound worker leaves pending tasks to a less loaded sibling.
 
 This is longer than `WAIT_S`, because the machine is busy, and more tasks would only compete for this worker's
 core.
@@ -134,7 +134,10 @@ class Balancer:
         return -sum(siblings) > len(siblings)
 
     def _watch(self, loads: Loads) -> None:
-        """Stops leaving queued tasks to less busy siblings that fail to fetch them, and so may be blocked."""
+        """Excludes a less busy sibling from the balancing if it has fetched nothing for a while.
+
+        Such a sibling may be blocked, so this worker stops leaving tasks to it.
+        """
         wait, now = self._wait, time.monotonic()
         if wait is not None and now - wait.began_at < WAIT_S:
             return

@@ -158,9 +158,9 @@ def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
 
 
 def _had_own_core(worker: WorkerState, batch: Batch) -> bool:
-    """Whether the ended tasks in ``batch`` were all CPU-bound, and no tasks now compete for the GIL.
+    """Whether the ended tasks in ``batch`` were CPU-bound, and seem to have had the core to themselves.
 
-    ``batch`` belongs to a queue with ``max_in_flight``.
+    Their queue has ``max_in_flight``, and another worker would not run its tasks any faster.
     """
     return worker.spreader.have_computed(_runs_of(worker, batch)) and not worker.computing_tasks
 
@@ -170,9 +170,10 @@ def _runs_of(worker: WorkerState, batch: Batch) -> list[Run | None]:
 
 
 def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, list[bytes]]:
-    """Returns the key slots of the ended tasks by queue, and marks those queues as worth fetching again.
+    """Returns, by queue, the key slots that ended tasks have held, for the next fetch to release.
 
-    The picker may have taken such a queue for empty, because all its keys were at their ``max_in_flight``.
+    It also marks those queues as non-empty. They may have seemed empty because all their keys were at their
+    ``max_in_flight``.
     """
     freed: dict[int, list[bytes]] = {}
     for batch in batches:
@@ -189,10 +190,10 @@ def _free_key_slots(worker: WorkerState, batches: Sequence[Batch]) -> dict[int, 
 
 
 def _review_left_slots(worker: WorkerState, batches: Sequence[Batch]) -> int:
-    """Decides whether a less busy worker should replace the CPU-bound tasks that ``batches`` acknowledge.
+    """Decides whether to fetch less from a queue, so that a less busy worker gets its CPU-bound tasks.
 
-    If so, ``worker.spreader.queue`` is set to the queue of those tasks. Returns how many tasks this cycle may
-    still fetch from that queue. See `chronosd.worker.spread`.
+    ``batches`` holds the tasks that have just ended. Returns how many tasks this cycle may still fetch from
+    that queue. See `chronosd.worker.spread`.
     """
     ended: dict[int, list[Run | None]] = {}
     for batch in batches:
@@ -202,9 +203,9 @@ def _review_left_slots(worker: WorkerState, batches: Sequence[Batch]) -> int:
 
 
 def _spare_left_slots(worker: WorkerState, counts: dict[int, int], allowed: int) -> None:
-    """Fetches less from ``worker.spreader.queue``, so that less busy workers get its CPU-bound tasks.
+    """Caps the tasks to fetch at ``allowed`` for the queue, if any, that is being left to other workers.
 
-    ``counts`` has the number of tasks to fetch from each queue. That queue's number is capped at ``allowed``.
+    ``counts`` has the number of tasks to fetch from each queue, and is changed in place.
     """
     queue = worker.spreader.queue
     if queue is None:
@@ -301,7 +302,7 @@ def _divide_within_resources(
     """Divides ``total`` new tasks among the queues, and caps each part by the free CPU time and memory.
 
     Args:
-        delivered: how many tasks the cycle already takes over from blocking reads.
+        delivered: how many tasks Redis has already delivered to the worker; they need resources too.
         is_idle: the cycle writes nothing.
     """
     now = time.monotonic()

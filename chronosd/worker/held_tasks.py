@@ -69,7 +69,7 @@ async def _is_better_kept(worker: WorkerState, queue: int, age_s: float) -> bool
 
 
 async def look_ahead(worker: WorkerState, governor: Governor) -> None:
-    """Looks for queued tasks that could start, behind tasks for which CPU time or memory is short.
+    """Looks for cheap tasks that are queued behind tasks that lack CPU time or memory.
 
     The next cycle may then fetch up to the last task that could start.
     """

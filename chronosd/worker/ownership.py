@@ -77,9 +77,9 @@ async def verify_leases(worker: WorkerState) -> None:
 
 
 async def lose_known(worker: WorkerState, runs: Sequence[Run]) -> None:
-    """Cancels runs whose delivery Redis has forgotten in a loss of data, as other workers may repeat them.
+    """Cancels runs whose leases Redis has lost along with other data, if their tasks still exist.
 
-    A run continues if Redis has lost its task too, because no other worker can then get the task.
+    Another worker could fetch those tasks again. A run continues if Redis has lost its task too.
     """
     forgotten = set()
     for run, is_known in zip(runs, await _are_known(worker, runs), strict=True):

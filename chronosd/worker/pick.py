@@ -71,8 +71,8 @@ Otherwise the worker's connection to Redis might be closed as idle.
 _WHOLE = 2340
 """A factor that scales the queues' weights, so that they can be split into whole numbers.
 
-A weight may be split among up to three queues, in the ratio 9:3:1. The factor is divisible by the sum of any
-of those numbers.
+The priority queues ``q.high``, ``q`` and ``q.low`` share one weight, in the ratio 9:3:1. The factor is
+divisible by every sum of those numbers.
 """
 
 
@@ -83,8 +83,8 @@ class Picker:
         weights: one per queue, at least 1.
         strict: heavier queues are emptied first (``strict_priority``).
         limited: the queues that are fetched from only after an offer.
-        levels: groups the priority queues ``q.high``, ``q`` and ``q.low``, which share one weight. It maps
-            each to a pair: the index of the group's first queue, and its own part of the weight.
+        levels: describes groups of priority queues (``q.high``, ``q``, ``q.low``), which share one weight. It
+            maps a queue's index to (index of its group's first queue, the queue's part of the weight).
         is_short_lived: the worker is recycled after a few tasks, so queues are picked at random.
     """
 
@@ -115,7 +115,7 @@ class Picker:
         """Whether the worker must probe empty queues in turn, because no blocking read covers them all."""
         self._asleep: set[int] = set()
         self._skipped: set[int] = set()
-        """The sleeping queues that an idle worker skips, having checked them once since they fell asleep."""
+        """The queues that the worker has checked since they fell asleep. An idle worker skips them."""
         self._order_number = 0
         self._asleep_until = 0.0
         # the application may seed the shared generator
@@ -143,8 +143,8 @@ class Picker:
     ) -> list[tuple[int, int]]:
         """Divides up to ``free`` slots among the queues, and returns (queue, number of tasks) pairs.
 
-        Queues in ``without`` are skipped, and ``now`` is in monotonic seconds. ``is_idle`` means that no task
-        has just ended.
+        Queues in ``without`` are skipped, and ``now`` is in monotonic seconds. ``is_idle`` means that the
+        cycle has nothing to write, so sleeping queues need not be polled again.
         """
         if free <= 0:
             return []

@@ -43,13 +43,13 @@ It multiplies the CPU time of the task that has freed the slot, so short tasks h
 """
 
 PAUSE_S = 1.0
-"""The minimum time between a busy worker's tries to pass a ``max_in_flight`` slot to another worker."""
+"""The minimum time before a busy worker again leaves a freed ``max_in_flight`` slot to other workers."""
 
 _PAUSE_FACTOR = 15
-"""A factor that spaces out a busy worker's tries to pass a ``max_in_flight`` slot to another worker.
+"""After leaving a slot to others for t seconds, a worker does not do so again for this many times t.
 
-It multiplies the duration of the last try, so an unwanted slot is idle for at most a sixteenth of the time.
-It does not apply while a sibling has fewer tasks.
+A slot that no other worker takes is thus idle for at most a sixteenth of the time. The factor does not apply
+while a sibling has fewer tasks.
 """
 
 Ended = Mapping[int, Sequence[Run | None]]
@@ -57,10 +57,10 @@ Ended = Mapping[int, Sequence[Run | None]]
 
 
 class Spreader:
-    """Lets less busy workers take over CPU-bound work under a ``max_in_flight`` or an ordered key.
+    """Moves CPU-bound work to less busy workers, if ``max_in_flight`` or an ordered key limits it.
 
-    When such a task ends, its worker normally fetches the next task at once. A worker with a busy core waits
-    briefly instead, so that another worker can take the freed slot.
+    When a limited task ends, its worker normally fetches the next one at once. If its other tasks already
+    fill a core, the worker pauses briefly instead, so that another worker can take the freed slot.
 
     Args:
         limits: the queue-wide limits, by queue index; None for a queue without any.
@@ -87,14 +87,15 @@ class Spreader:
         return bool(run.key_slot or (limit is not None and limit.max_in_flight))
 
     def have_computed(self, runs: Sequence[Run | None]) -> bool:
-        """Whether all these ended runs were CPU-bound, and held a ``max_in_flight`` slot or ordered key."""
+        """Whether all these ended runs were CPU-bound, and limited by ``max_in_flight`` or an ordered key."""
         return all(run is not None and run.cpu_s >= MIN_CPU_S and self.holds_slot(run) for run in runs)
 
     def review(self, ended: Ended, paused: Collection[int], *, is_core_busy: bool) -> int:
-        """Decides whether this worker is too busy to replace its ended CPU-bound tasks in a limited queue.
+        """Begins or ends a pause in fetching from a limited queue, given the runs that have just ended.
 
-        If so, ``self.queue`` names that queue for a short time, in which other workers can take the freed
-        slots. Returns how many tasks the cycle may fetch from ``self.queue``, if that is set.
+        Meanwhile other workers can take the slots that CPU-bound tasks have freed, and ``self.queue`` names
+        the queue. Returns how many tasks this cycle may still fetch from that queue. The result has no
+        meaning without a pause.
 
         Args:
             is_core_busy: the worker's running tasks fill its core.
@@ -113,28 +114,19 @@ class Spreader:
         return 0
 
     def note_offer(self, queue: int, count: int) -> None:
-        """Ends any pause in fetching from a queue, if the offer of ``count`` tasks has some for this worker.
-
-        A busy worker pauses so that other workers can take over its ``max_in_flight`` slots. Tasks beyond the
-        number of those slots need not wait.
-        """
+        """Ends a pause in fetching from ``queue``, if the offer exceeds the slots left to other workers."""
         if queue == self.queue and count > self._slots:
             self.stop()
 
     def note_arrival(self, queue: int) -> None:
-        """Ends any pause in fetching from a queue, because the queue has a new task.
-
-        A busy worker pauses so that others can take over its ``max_in_flight`` slots, which the new task may
-        not need.
-        """
+        """Ends a pause in fetching from ``queue``, because the queue has a new task."""
+        # The new task might be able to start without the slots that are being left to other workers.
         if queue == self.queue:
             self.stop()
 
     def stop(self) -> None:
-        """Fetches from ``self.queue`` again, after a pause in which other workers could take over its tasks.
-
-        Redis may still leave the next task to a less busy sibling.
-        """
+        """Ends the pause in which the worker has left the tasks of ``self.queue`` to other workers."""
+        # The worker fetches again, but the fetch script may still leave the next task to a less busy sibling.
         assert self.queue is not None
         assert self._timer is not None
         self._timer.cancel()

@@ -16,9 +16,10 @@ _log = get_logger("chronosd.worker")
 
 
 def declared_options(config: Config, report: Declared | None = None) -> Declared:
-    """Returns the declared options of each kind that the daemon enqueues itself, as for a schedule.
+    """Returns, by kind, the options declared in code for tasks that the daemon enqueues, as for schedules.
 
-    The handlers must be loaded. The result also includes everything in ``report`` (`Registry.report`).
+    They are merged into a copy of ``report``, the worker's other information about each kind. The handlers
+    must be loaded.
     """
     found = dict(report or {})
     enqueued = {kind for _, kind, _ in config.enqueued} | {

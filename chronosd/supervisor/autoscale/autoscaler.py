@@ -114,9 +114,9 @@ class Autoscaler:
         return counts
 
     def _count_movable(self, pool: Pool, errors: dict[str, BrokerError]) -> Operation[int]:
-        """Returns how many new workers could take over CPU-bound tasks that now share one worker's core.
+        """Returns how many more workers the pool could use for CPU-bound tasks that share a core.
 
-        This concerns only tasks under ``max_in_flight`` or an ordered key, which can pile up in one worker.
+        Only tasks with ``max_in_flight`` or an ordered key count: see `chronosd.worker.spread`.
         """
         places = self._fleet.layout.places_of(pool.name)
         if not (crowded := sum(map(_crowded, places))):

@@ -79,12 +79,13 @@ class Announcer:
     ) -> None:
         """Sets the ``on_dead_letter`` and the renamed kinds that later passes write to Redis for clients.
 
-        If the daemon has neither, the next pass deletes the old values of ``queues`` from Redis.
+        If the daemon has neither, the next pass deletes what Redis has stored of them for ``queues``.
 
         Args:
             letters: the ``on_dead_letter``.
             declared: the kinds' declarations, which include their old names.
-            chosen: the names of the explicit settings of an in-process worker; None for a daemon.
+            chosen: for an in-process worker, the names of the settings that the user has set. Its defaults
+                overwrite nothing. None for a daemon.
         """
         kinds = renamed.renamed_kinds(declared)
         self._publication = []

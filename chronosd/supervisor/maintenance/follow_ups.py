@@ -99,12 +99,12 @@ class _Progress:
 class FollowUps:
     """The maintenance work that delivers follow-ups to queues on other nodes of a cluster.
 
-    A script cannot write to another node, so it stores such a follow-up in its own queue. Each pass delivers
-    a limited number from each queue, and a backlog gets further passes at once.
+    A Lua script cannot write to another node, so the follow-up waits in the ended task's queue. Each pass
+    delivers a limited number from each queue, and a backlog gets further passes at once.
 
     Args:
-        others_every_s: the maximum interval for polling the queues that this daemon does not serve. It is
-            reached only with thousands of such queues.
+        others_every_s: the longest time between two polls of the queues that this daemon does not serve.
+            Unless there are thousands, they are polled more often.
     """
 
     name = "follow_ups"

@@ -51,7 +51,7 @@ class GroupKeeper:
         self._round_at = clock() + _FIRST_S
         self._server_time = 0.0
         self._left: list[tuple[QueueKeys, State, str]] = []
-        """The streams and sets still to be searched for members of groups, as (queue, state, cursor)."""
+        """The streams and sets that this round has yet to read, as (queue, state, cursor)."""
         self._errors: dict[str, BrokerError] = {}
         """The errors from Redis while this daemon last extended the TTLs of groups, keyed by queue."""
 

@@ -46,7 +46,7 @@ def leases_of(workers: Iterable[SupervisedWorker]) -> Iterator[tuple[Lease, RowS
 
 
 class _Renewal(NamedTuple):
-    """When, and on which cluster node, a queue's leases were last renewed before renewals began to fail."""
+    """The last successful renewal of a queue's leases: its time, and the cluster node."""
 
     at: float
     node: object
@@ -82,9 +82,9 @@ class Heartbeat:
         self._passed_at = clock()
         self._failing: dict[str, _Renewal] = {}
         self._missing: dict[Lease, bool] = {}
-        """The leases that Redis no longer listed for their workers in the last pass.
+        """The leases that were missing from Redis in the last pass.
 
-        Each maps to True if it was too early for another host to have taken the task.
+        The value is True if the lease cannot have expired yet, which suggests that Redis has lost data.
         """
 
     def run_once(self) -> Operation[PassResult]:
@@ -157,9 +157,8 @@ class Heartbeat:
     def _notify_workers(self, lost: dict[Lease, bool]) -> None:
         """Tells each worker which of its unfinished tasks it no longer owns in Redis.
 
-        ``lost`` maps each lease to whether it was *fresh*: renewed too recently for another host to have
-        taken the task. In that case Redis may have lost data, so the worker checks whether the task still
-        exists.
+        A value in ``lost`` is True if the lease cannot have expired yet. That suggests a loss of data rather
+        than a takeover by another host, so the worker checks whether the task still exists.
         """
         for worker in self._workers:
             on_board = {lease for lease, state in leases_of([worker]) if state in UNFINISHED}

@@ -69,9 +69,9 @@ class _Queue:
     """Whether this daemon's configured limits have to replace the limits that are stored in Redis."""
     is_indexed: bool
     keeps_foreign: bool
-    """Whether to keep the limits per key or kind that another daemon has stored for the queue in Redis.
+    """Whether to keep another daemon's limits per key or kind in Redis even after it has abandoned them.
 
-    Otherwise, this daemon overwrites such limits once no daemon has renewed them for `ABANDONED_S`.
+    Limits are abandoned once no daemon has renewed them for `ABANDONED_S`.
     """
     is_behind: bool = False
     checked: Checked | None = None

@@ -64,9 +64,10 @@ class MaintenanceJobs:
             "workflows": WorkflowRecords().check,
             "unreported": self._enqueue_notices,
         }
-        """The function of each job, keyed by the name of the Redis key that shows that the job has work.
+        """The function of each job, by job name.
 
-        See `chronosd.broker.tasks.maintenance.Forwarded`.
+        Each job is named after the Redis key that signals its work. See
+        `chronosd.broker.tasks.maintenance.Forwarded`.
         """
         if stored is not None:
             self._jobs["due"] = stored.fire
@@ -110,7 +111,7 @@ class MaintenanceJobs:
         return PassResult(True, next_in_s, {queue.name: error for (queue, _), error in self._errors.items()})
 
     def _enqueue_notices(self, queue: QueueKeys) -> Operation[float | None]:
-        """Enqueues a batch of notices, which tell Celery that tasks were deleted or cancelled.
+        """Enqueues a batch of notices: tasks that report a deleted or cancelled task to Celery.
 
         Returns the seconds until the next batch, or None if no notice was left.
         """

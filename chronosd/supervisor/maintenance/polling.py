@@ -149,10 +149,10 @@ class PollingLease:
 
 
 class OfferPace:
-    """Decides how often a daemon counts the tasks that may start in a queue with limits.
+    """Decides how often a daemon polls its queues with limits, to offer their tasks to its workers.
 
-    A daemon on standby counts only once a second. If it finds such tasks, other hosts are not keeping up with
-    the queue, so for a while it counts at the full rate. Instants are monotonic.
+    A daemon on standby polls them only once a second. If it finds tasks that may start, the other hosts are
+    not keeping up, so it drops that restriction for a while. Instants are monotonic.
     """
 
     def __init__(self, is_standby: IsStandby) -> None:

@@ -19,7 +19,7 @@ _SUCCEEDED, _DISCARDED = CountedOutcome.SUCCEEDED.label, CountedOutcome.DISCARDE
 
 
 class _Discards(NamedTuple):
-    """How many failed tasks a kind has had deleted (``discard``) since it last worked normally."""
+    """The number of a kind's failed tasks that ``discard`` has deleted in the current spell of failures."""
 
     tasks: int = 0
     last_at: float = 0.0
@@ -100,10 +100,10 @@ class RecentAttempts:
         return sorted(kinds, key=lambda kind: (-kind.failures, -kind.attempts))
 
     def _count_discarded(self, at: float, increment: Counter[Labels]) -> None:
-        """Updates each kind's count of tasks that have failed and been deleted by the option ``discard``.
+        """Updates each kind's total of failed tasks that the option ``discard`` has deleted.
 
-        A count is reset when the kind succeeds again and also no longer counts as failing. ``increment``
-        holds the attempts between the last call and the current time, ``at``.
+        ``increment`` holds the attempts from the last call until now (``at``). A kind's total is reset once a
+        task succeeds and the kind's failure rate is low again.
         """
         for (queue, kind, outcome), count in increment.items():
             if outcome == _DISCARDED:

@@ -53,7 +53,10 @@ _STEP_SHARE = 0.05
 It is small because another daemon may be deleting too.
 """
 _SAMPLES, _MIN_SAMPLES = 200, 3
-"""How many dead letters are sampled to estimate their memory: the total per node, the minimum per queue."""
+"""The sample sizes for estimating the memory of dead letters.
+
+A node's queues share `_SAMPLES` samples, but each queue gets at least `_MIN_SAMPLES`.
+"""
 
 
 @dataclass(slots=True)

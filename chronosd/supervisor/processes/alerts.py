@@ -43,7 +43,7 @@ class Alerts:
     Instants are monotonic.
 
     Args:
-        measures: returns the daemon's answer to the command ``measures``.
+        measures: returns the daemon's status and metrics, in which a pass looks for problems.
     """
 
     def __init__(

@@ -63,10 +63,10 @@ _run_fds: list[int] = []
 
 
 def prepare(lock_fd: int) -> None:
-    """Prepares for children that execute a new Python interpreter. Call it once, before any fork.
+    """Records what a child needs if it executes a new Python interpreter. Call it once, before any fork.
 
-    Such a child verifies that it has the supervisor's version of chronosd, and keeps the run directory's lock
-    ``lock_fd`` open.
+    That is the checksum of chronosd's code, which the child verifies, and the run directory's lock
+    ``lock_fd``, which the child keeps open.
     """
     global _checksum
     _checksum = snapshot.checksum()

@@ -74,7 +74,10 @@ def _resolved(python: str) -> str:
 
 
 def current_python() -> str:
-    """Returns the interpreter of the release that the release links point to; empty outside a daemon."""
+    """Returns the path of the Python interpreter that a restart would use; empty outside a daemon.
+
+    A deployment can change it, if the path leads through a release link.
+    """
     global _fallback_python
     if not _named_python:
         return ""

@@ -22,7 +22,10 @@ _at_start: Libraries | None = None
 
 @dataclass(frozen=True, slots=True)
 class Libraries:
-    """A fingerprint of an interpreter's libraries at one moment, comparable only within the supervisor."""
+    """A fingerprint of an interpreter's installed packages, to detect that they have been updated.
+
+    It uses Python's randomized `hash`, so compare only fingerprints that the supervisor has computed.
+    """
 
     python: str = ""
     """The path of the interpreter; empty outside a daemon."""
@@ -55,7 +58,7 @@ class Libraries:
 def remember() -> None:
     """Records a fingerprint of the libraries that the supervisor was started with.
 
-    Also pins the import paths to the real virtual environment. Call it before the first fork, after
+    Also resolves the virtual environment's symlinks in the import paths. Call it before the first fork, after
     `launch.remember`.
     """
     global _at_start

@@ -184,12 +184,10 @@ def _uses_dot_dir(config: Config) -> bool:
 
 
 class ReleaseWatcher:
-    """A timer that symlinks the daemon's files into the directory of each new deployment.
+    """A timer that gives each new release directory symlinks to the daemon's files.
 
-    These files are the state directory ``.chronosd``, and a configured control socket.
-
-    The symlinks let a program find the daemon even if it knows a release only by its real path, as Django's
-    BASE_DIR does. Instants are monotonic.
+    These files are the state directory ``.chronosd``, and a configured control socket. A program can then
+    find the daemon from a release's real path, such as Django's BASE_DIR. Instants are monotonic.
     """
 
     def __init__(self, config: Config) -> None:
@@ -201,7 +199,7 @@ class ReleaseWatcher:
         self._seen = ""
         self._linked: list[Path] = []
         self._targets: dict[str, Path] = {}
-        """Where the state directory and control socket are, keyed by their symlinks' relative paths."""
+        """The symlinks to create in each release: the path within the release, and the symlink's target."""
         if _uses_dot_dir(config):
             self._targets[paths.DOT_DIR] = paths.dot_dir(config.base)
         if config.control_socket and (socket := Path(config.control_socket)).is_relative_to(config.base):

@@ -41,9 +41,10 @@ def assign_stopped(fleet: Fleet, worker: SupervisedWorker, stack: str, now: floa
 
 
 def _killed(worker: SupervisedWorker, stack: str, now_ns: float, is_stopping: bool) -> Iterator[StoppedTask]:
-    """Yields the tasks that were running when a worker died, if a `Stop` describes how they ended.
+    """Yields a dead worker's running tasks, each with the reason why it stopped, such as a timeout.
 
-    ``stack`` is attached to the tasks that caused a kill. ``is_stopping`` refers to the daemon.
+    Tasks without a known reason are omitted. Only the tasks that are blamed for the kill get ``stack``.
+    ``is_stopping`` means that the daemon is stopping.
     """
     for row in worker.board.read():
         entry, detail = (row.queue, row.entry), ""

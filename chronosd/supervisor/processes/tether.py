@@ -55,10 +55,8 @@ def release(pid: int) -> None:
 
 
 def close_in_child() -> None:
-    """In a forked child: closes the inherited tether pipes, and restores the original limit of open files.
-
-    Unlike `release`, it does not clear ``O_ASYNC``, which would disarm the supervisor's tethers too.
-    """
+    """In a forked child: closes the inherited tether pipes, and undoes `raise_file_limit`."""
+    # The pipes keep O_ASYNC. The supervisor shares that flag, so clearing it would disarm its tethers.
     while _pipes:
         for end in _pipes.popitem()[1]:
             os.close(end)

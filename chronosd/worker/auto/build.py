@@ -36,7 +36,8 @@ def build_governor(
     Args:
         sampler: None if CPU time does not limit this worker.
         cores: the worker's share of the host's CPUs, at least 1.
-        is_timed: whether queue number n has a limit, such as a rate, that lets no fetched task wait.
+        is_timed: given a queue's index, whether its tasks must start as soon as they are fetched, as under a
+            rate limit.
         wake: called when more tasks may be able to start.
     """
     limits = [pair for queue in config.queues.values() for pair in queue.per_kind.items()]

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 from chronosd.ipc.costs import Costs
 
 _HEADROOM = 0.5
-"""How many more cores the running tasks may demand than the worker is seen to use.
+"""The margin, in cores, that is added to a worker's measured CPU use to get its CPU limit.
 
 For example, a worker that uses one core starts tasks until they demand 1.5 cores. This lets tasks start
 beside one long computation, and keeps a core from idling between tasks.
@@ -41,7 +41,7 @@ With a limit of 1.5 cores, they must want 3.5 cores. They then take several time
 """
 
 _MAX_EXCESS = 3.0
-"""The CPU load above the limit, in cores, up to which tasks of a kind with an unknown cost may start."""
+"""By how many cores a worker may exceed its CPU limit and still start a kind of unknown cost."""
 
 _UNKNOWN_S = 0.5
 """The CPU time that is assumed for each task of a kind that has not run yet.
@@ -129,9 +129,9 @@ class _Kind:
 
     @property
     def spread_s(self) -> float:
-        """The period in which a new task of this kind is assumed to use its expected CPU time.
+        """The seconds by which a new task's expected CPU time is divided to estimate its CPU load.
 
-        For example, 50 ms of CPU time in a period of 200 ms count as a quarter of a core.
+        For example, 50 ms of CPU time spread over 200 ms count as a quarter of a core.
         """
         if self.cost_s < _BATCHED_S:
             return _SPREAD_S
@@ -223,7 +223,7 @@ class _Task:
 
 
 def _is_gil_crowded(tasks: Sequence[_Task], sample: Sample) -> bool:
-    """Whether these tasks wake so often because they compete for the GIL, rather than because they poll."""
+    """Whether tasks that run only in brief spurts are competing for the GIL, rather than polling."""
     # Competing tasks together fill a core. On a busy host they may get less, so they also count as competing
     # if threads delay each other, and the tasks use more CPU time than waking up takes.
     work_s = sum(task.recent_cpu_s - task.recent_slices * _WAKE_CPU_S for task in tasks)
@@ -238,7 +238,8 @@ class CpuBudget:
     Args:
         queues: the number of queues that the worker serves.
         cores: the worker's share of the host's CPUs, at least 1.
-        is_timed: whether queue number n has a limit, such as a rate, that lets no fetched task wait.
+        is_timed: given a queue's number, whether its tasks must start as soon as they are fetched, as under a
+            rate limit.
         timeout_of: given a task, returns its timeout in seconds.
         costs: the CPU time of each kind, as earlier workers have learnt it; this worker updates it.
         exempt: kinds that the CPU limit ignores, because the operator has chosen how many run at once.

@@ -38,10 +38,7 @@ class Use(NamedTuple):
 
     now: int
     peak: int
-    """The highest memory use since the last measurement, as far as the kernel shows it.
-
-    It is never below the field ``now``.
-    """
+    """The peak memory use since the last measurement, if the kernel has recorded it; otherwise ``now``."""
 
 
 class _Files(NamedTuple):
@@ -126,10 +123,10 @@ class MemoryGauge:
         return Use(private, private + unseen)
 
     def counted_by_siblings(self) -> int:
-        """Returns the bytes to subtract from this worker's memory use before all workers are added up.
+        """Returns the bytes of this worker's memory that its siblings count too, such as preloaded code.
 
-        Shared pages, such as a preloaded application, then count only once. The result is 0 unless a cgroup
-        hides its usage, because only then is the sum needed.
+        Subtract them when adding up all workers. That sum is needed only if a cgroup's usage file is
+        unreadable, so the result is otherwise 0.
         """
         if self._proc is not None:
             self._refresh(self._proc)
@@ -154,7 +151,7 @@ class MemoryGauge:
             self._read_sharing(proc)
 
     def _read_sharing(self, proc: Proc) -> None:
-        """Measures the memory that this worker shares with its siblings, and stores the siblings' part.
+        """Measures the memory that this worker shares with its siblings, for `counted_by_siblings`.
 
         This is slow in a large process.
         """

@@ -62,15 +62,15 @@ _FADING_S = 4.0
 Such tasks may be smaller than estimated, and lower estimates let more of them start.
 """
 _LEFTOVER_S = 10.0
-"""The half-life of the memory that is still counted for a kind after its tasks have ended.
+"""The half-life of a kind's leftover, which is the memory that its ended tasks have not freed.
 
-It applies only if the allocator regularly returns its free blocks to the system. What stays allocated is then
-probably a cache, and not part of each task's size.
+The leftover decays only if the allocator regularly returns free blocks to the system. Memory that survives
+this is probably a cache, and not part of each task's size.
 """
 _AFTER_KILL_S = 60.0
-"""The usual cap on how long a kind's memory estimates stay raised after an out-of-memory kill.
+"""An out-of-memory kill raises a kind's memory estimates; they may decay again after this long.
 
-The cap is higher for a kind with long tasks or repeated kills.
+They may decay sooner if the killed tasks were short, and later for a kind with long tasks or repeated kills.
 """
 
 
@@ -194,7 +194,7 @@ class MemoryNeed:
     def note_end(self, age_s: float, now: float) -> None:
         """Records when a task ended and how long it took, to learn the kind's usual duration.
 
-        The task still counts as running until the worker next measures its memory.
+        This does not lower ``running``; `remove_tasks` does so after the next measurement of memory.
         """
         self.changed_at = now
         self.steady_s = max(2 * age_s, _PER_TASK * self.steady_s, _MIN_STEADY_S)
@@ -209,11 +209,11 @@ class MemoryNeed:
     def remove_tasks(self, count: int, released: float, of_others: float) -> None:
         """Stops counting ``count`` ended tasks, and learns their size from the memory that was freed.
 
-        The caller must guess which kinds have freed memory, because only the worker's total is measured.
+        Only the worker's total is measured, so the caller estimates which kinds have freed the memory.
 
         Args:
-            released: this kind's freed bytes, already subtracted from its total, ``held``.
-            of_others: bytes that seemed to be other kinds', but were probably freed by these tasks.
+            released: the freed bytes attributed to this kind. The caller has subtracted them from ``held``.
+            of_others: the freed bytes attributed to other kinds, which these tasks probably held too.
         """
         released_earlier = min(self.most_held - self.held, self.share)
         average = (self.held + released) / self.running
@@ -238,10 +238,9 @@ class MemoryNeed:
         self.most_held, self.has_ended = self.held, True
 
     def distrust_share(self) -> None:
-        """Downgrades the kind's average memory per task from a measurement to a guess.
+        """Turns the kind's measured memory per task (``share``) into an unverified estimate (``guess``).
 
-        Call it if the measured memory may have been another kind's. Decisions that use only measurements then
-        ignore the value.
+        Call it if the kind may have been charged for memory that another kind's tasks have allocated.
         """
         self.guess, self.share = max(self.guess, self.share), 0.0
 
@@ -359,10 +358,10 @@ class MemoryNeeds:
     def _share_fall(
         self, size: float, ended: Mapping[MemoryNeed, int]
     ) -> tuple[dict[MemoryNeed, float], float]:
-        """Divides a drop of ``size`` bytes in the worker's memory among the kinds that probably freed them.
+        """Divides a drop of ``size`` bytes in the worker's memory among the kinds, and lowers their totals.
 
-        ``ended`` counts the tasks that have just ended, by kind. Returns the bytes that were subtracted from
-        each of those kinds, and from all other kinds together.
+        ``ended`` counts the tasks that have just ended, by kind. Returns the part of each kind in ``ended``,
+        and the sum of the other kinds' parts.
         """
         before = {need: need.held for need in ended}
         others = self.active - ended.keys()

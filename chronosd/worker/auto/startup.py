@@ -28,13 +28,12 @@ _log = log.get_logger("chronosd.worker")
 
 @contextmanager
 def memory_to_start(config: Config, name: str) -> Iterator[None]:
-    """Waits until there is memory for a part of the application's start, and reserves it during the block.
+    """A context manager that waits for enough free memory for a start-up step, and reserves it meanwhile.
 
     The wait lasts at most a quarter of ``startup_timeout`` or ``reload_timeout``, whichever is shorter.
 
     Args:
-        name: names the block's work. The memory that the block uses is stored under this name for the next
-            start.
+        name: the step, such as ``"import"``. Its memory use is stored under this name for the next start.
     """
     runtime, limit_s = runtime_path(config), min(config.startup_timeout, config.reload_timeout) / 4
     gauge, table = MemoryGauge(), stored_needs(runtime)

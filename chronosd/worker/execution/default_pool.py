@@ -65,7 +65,8 @@ class DefaultPool(ThreadPoolExecutor):
     def abandon(self, task: Task[Any], deadline_at: float) -> None:
         """Adds a thread to this pool for each ``to_thread`` call that an ended task has left running.
 
-        The task must have at least one unfinished call. ``deadline_at`` is the monotonic time of its timeout.
+        The task must have at least one unfinished call. `overdue` reports calls that outlast ``deadline_at``,
+        the monotonic time at which the task's timeout expires.
         """
         for call in self.calls[task]:
             if call.running():
@@ -75,7 +76,10 @@ class DefaultPool(ThreadPoolExecutor):
                     super().submit(lambda: None)  # only a submission starts a thread for the waiting calls
 
     def overdue(self, grace_s: float) -> Task[Any] | None:
-        """Returns an ended task whose ``to_thread`` call still runs ``grace_s`` after its timeout, if any."""
+        """Returns a task that has ended but left a ``to_thread`` call running for too long, or None.
+
+        A call may run until ``grace_s`` after the task's timeout.
+        """
         before = time.monotonic() - grace_s
         return next((task for deadline_at, task in self._abandoned.values() if deadline_at < before), None)
 

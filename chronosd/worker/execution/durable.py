@@ -56,11 +56,12 @@ async def wait_for_clean_ups(run: Run, task: Task[Any], cells: memoryview[int]) 
 
 
 def prepare_retry_if_overdue(run: Run, now_ns: int) -> None:
-    """Makes the retry of a timed-out sync handler run its failed steps again, not replay their errors.
+    """Erases the stored step errors of a sync handler that has timed out, so the retry repeats those steps.
 
-    This cannot wait for the attempt's end, which never comes if the thread is stuck and its worker is killed.
     Errors that the handler has already handled stay stored.
     """
+    # This cannot wait for the attempt's end, which never comes if the thread is stuck and its worker is
+    # killed.
     if run.opened is not None and now_ns - run.started_ns > run.handler.timeout * 1e9:
         steps, run.opened = run.opened(), None
         if steps is not None:

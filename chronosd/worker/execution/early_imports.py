@@ -71,9 +71,9 @@ class _Renewal:
             for name, original in gevent.monkey.saved.get(source, {}).items()
             if callable(original) and hasattr(sys.modules[source], name)
         }
-        """A cache of pairs (original object, gevent's replacement or the original), keyed by the id.
+        """A cache that maps an object's ``id()`` to the pair (object, gevent's replacement).
 
-        Keeping the original prevents reuse of its id.
+        An object without a replacement is paired with itself. Keeping the object prevents reuse of its id.
         """
         self._has_threads = threading.active_count() > 1
         """Whether other threads are running, as under the launcher ``opentelemetry-instrument``.

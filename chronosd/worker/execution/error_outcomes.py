@@ -57,9 +57,10 @@ def outcome_of_error(run: Run, task: Task[Any], error: BaseException) -> Outcome
 
 
 def outcome_before_steps(run: Run) -> Outcome:
-    """Returns the outcome of a run whose task is cancelled before this attempt reaches a step.
+    """Returns the outcome of a run that is cancelled before it reaches a step.
 
-    The task ends as cancelled, unless an earlier attempt has noted that it must run again to clean up.
+    The task ends as cancelled, unless an earlier attempt has noted a clean-up. The task then runs again to
+    clean up.
     """
     return CLEANS_UP if has_clean_up(run.stored or {}) else CANCELLED
 

@@ -83,10 +83,10 @@ def _current() -> Any:
 
 @dataclass(frozen=True, slots=True)
 class _Teardown:
-    """Wraps a Flask teardown function, so that its error at an attempt's end does not skip the others.
+    """Wraps a Flask teardown function, so that an error at the end of an attempt is logged, not raised.
 
-    Flask-SQLAlchemy keys its sessions by the ``id()`` of their context, so a later attempt could find a
-    session that was not removed.
+    Flask would otherwise skip the remaining teardown functions. Flask-SQLAlchemy's session would then
+    survive, and a later attempt whose context has the same ``id()`` would get it.
     """
 
     app: Any

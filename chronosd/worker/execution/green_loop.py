@@ -43,7 +43,7 @@ class GreenSelector(gevent.monkey.get_original("selectors", "DefaultSelector")):
         It is reset to 0 once the loop has had time to catch up.
         """
         self.successor: gevent.Greenlet | None = None
-        """A greenlet that is about to call its handler, and runs first when the event loop next yields."""
+        """The task's greenlet to which the event loop switches next, so that its handler starts; or None."""
         self._waiting: deque[gevent.Greenlet] = deque()
         self._own_until = 0.0
         self._polled_at = self._handled_until = time.monotonic()

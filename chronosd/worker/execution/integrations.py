@@ -18,8 +18,8 @@ from chronosd.worker.execution import flask_context, forks, sentry
 class Integrations:
     """The hooks that the executor calls around each attempt.
 
-    They give the attempt its own Flask context and Sentry scope, and end a forked child that leaves the
-    handler. ``is_in_process`` means that the worker runs in the application's process.
+    They give the attempt its own Flask context and Sentry scope. If a handler forks, they make the child exit
+    when the handler ends. ``is_in_process`` means that the worker runs in the application's process.
     """
 
     def __init__(self, *, is_in_process: bool) -> None:

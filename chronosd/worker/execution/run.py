@@ -49,9 +49,9 @@ class AdaptedRun:
     outcome: Outcome | None = None
     """If set, the run's outcome, which overrides the outcome of the exception that the adapter raises."""
     stopped: tuple[Stop, str, str] | None = None
-    """The reason, detail and stack of an interruption that Celery has yet to be told of; else None.
+    """Why this run was interrupted, as (reason, detail, stack), if Celery has yet to be told; else None.
 
-    The interrupted worker exits, so a new worker tells Celery. Such a run has no outcome.
+    If it is set, the run gets no outcome. The worker exits, and a new worker tells Celery.
     """
     subject: tuple[str, str] | None = None
     """Celery's id and name of the task, for the history.
@@ -114,10 +114,13 @@ class Run:
     is_cleaning_up: bool = False
     """Whether the task was cancelled during a step, and is cleaning up in this same attempt.
 
-    Meanwhile the field ``cancelled`` is None, unless a timeout or a drain stops the clean-up too.
+    The field ``cancelled`` is reset to None for the clean-up. A timeout or a drain can set it again.
     """
     opened: ref[Steps] | None = None
-    """A weak reference to a sync handler's `Steps`, if any, so that they can be told once of a timeout."""
+    """A weak reference to a sync handler's `Steps`, if any, for erasing step errors after a timeout.
+
+    It is cleared once that is done.
+    """
     is_reported: bool = False
     """Whether the task's failure has already been reported to the application's ``logging`` and Sentry."""
     dropped: bool = False
@@ -142,7 +145,7 @@ class Run:
     """The last lines that the attempt has logged; see `chronosd.worker.execution.attempt_log`."""
     log_count: int = 0
     saved_log_count: int = 0
-    """The value of ``log_count`` when the run's log was last stored before the run's end."""
+    """How many lines the run had logged when `save_log` last saved its log."""
     result_text: str = ""
     """A short preview of the handler's result, if the history needs it."""
 

@@ -21,11 +21,14 @@ from chronosd.handlers.outcome import Failed, from_exception
 from chronosd.linux import IS_UNIX
 
 _LOOP_S = 1.0
-"""How long a failed handler's thread waits for the event loop to handle any pending SIGTERM."""
-_SENDER_S = 0.5
-"""How long a failed attempt waits for the worker to get SIGTERM, if a subprocess has died of it.
+"""How long a thread whose handler has failed waits for the event loop to notice a pending SIGTERM.
 
-A service manager that stops all processes may signal the subprocess before the worker.
+That signal would show that a shutdown, and not the task, has probably caused the failure.
+"""
+_SENDER_S = 0.5
+"""How long to wait for the worker's own SIGTERM, after a handler's subprocess has died of that signal.
+
+If it comes, the task is not at fault: a service manager is stopping all processes, in any order.
 """
 _POLL_S = 0.005
 _DIED_OF_SIGTERM = (-signal.SIGTERM, 128 + signal.SIGTERM)
@@ -59,15 +62,14 @@ def watch(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def explains(error: BaseException, *, may_retry: bool) -> bool:
-    """Whether a handler may have failed only because a SIGTERM to all processes killed its subprocess.
+    """Whether a handler's failure is probably due to a SIGTERM that was sent to all processes.
 
-    That is assumed only if the worker has started a subprocess, and has received SIGTERM itself. A caller in
-    a thread may be blocked briefly, in case the signal is on its way. An async caller must await
-    `expect_signal` first.
+    The worker must have received the signal, and have started a subprocess that it could kill. In a thread,
+    this call may wait briefly for the signal. An async caller must await `expect_signal` first.
 
     Args:
-        may_retry: whether the task's options allow a retry. If not, a guess is not enough: ``error`` must
-            show that a subprocess died of SIGTERM.
+        may_retry: whether the task's options allow a retry. If not, ``error`` must also show that a
+            subprocess died of SIGTERM.
     """
     if not (may_retry or _names_sigterm(error)) or not _has_started_processes():
         return False

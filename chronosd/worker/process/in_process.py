@@ -119,7 +119,7 @@ class InProcessWorker(Lifecycle):
         hide(self._keeper)
 
     async def _outlive(self, main_task: asyncio.Task[int]) -> None:
-        """Waits for `_main` to end, and releases the resources that a process's exit would release."""
+        """Waits for the worker's ``main_task`` to end, and frees what a process's exit would free."""
         code = 1
         try:
             await self._has_ended.wait()

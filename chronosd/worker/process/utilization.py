@@ -32,9 +32,10 @@ class UtilizationMeter:
         return int(100 * max(of_core, worker.governor.cpu_utilization if worker.governor else 0.0))
 
     def crowded(self) -> int:
-        """Returns how many tasks under a ``max_in_flight`` or an ordered key would run faster elsewhere.
+        """Returns how many of this worker's CPU-bound tasks would run faster in another worker.
 
-        Such tasks can pile up in one worker, where the GIL lets only one of them compute at a time.
+        Only tasks with ``max_in_flight`` or an ordered key count. A worker fetches the next such task as one
+        ends, so several can stay in one worker and compete for its GIL.
         """
         others = self._worker.computing_tasks - 1
         return min(others, self._limited_tasks()) if others > 0 else 0

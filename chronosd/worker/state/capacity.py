@@ -44,7 +44,10 @@ class Capacity:
         self.starts_left += 1
 
     def occupy(self) -> None:
-        """Takes a slot for a run that is cancelled before its start, since finishing it frees a slot."""
+        """Counts a run as active although it was cancelled before its start.
+
+        Finishing any run decrements the count, so this keeps it balanced.
+        """
         self.active += 1
 
     def end(self) -> None:

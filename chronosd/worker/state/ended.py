@@ -41,8 +41,8 @@ class EndedRecords:
     def add_success(self, run: Run) -> None:
         """Adds a history record for a run that has just succeeded.
 
-        An adapter's run also succeeds if it finds that its work is already done. Such a run gets no record,
-        which would claim that the task has run.
+        An adapter's run gets no record if it has found its work already done, because the task did not run
+        again.
         """
         if not run.handler.is_adapted:
             self._add(run, None, "succeeded", run.result_text)

@@ -113,7 +113,7 @@ class Entries:
                     self._tally.count(unrunnable.counter)
 
     def refused(self, queue: int, entries: Iterable[bytes]) -> None:
-        """Frees the board rows of tasks that cannot run, although Redis has rejected their acknowledgement.
+        """Frees the board rows of unrunnable tasks after Redis has rejected their acknowledgement.
 
         An example is a task whose message cannot be decoded. If the error lasts, such tasks would otherwise
         fill the board, and keep all other tasks from running.

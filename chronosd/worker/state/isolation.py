@@ -20,7 +20,7 @@ See `IsolationWaits`.
 """
 
 MAX_REMEMBERED = 1000
-"""For how many postponed tasks a worker remembers the time that they have waited to run alone.
+"""The maximum number of postponed tasks whose waiting times `IsolationWaits` remembers.
 
 The task that was postponed longest ago is forgotten first.
 """
@@ -48,12 +48,11 @@ class IsolationWaits:
         return FIRST_WAIT_S if waited_s is None else 2 * waited_s
 
     def cooldown_s(self, now: float) -> float:
-        """Returns by how long to postpone a task that must run alone; 0 if the worker may make room now.
+        """Returns the delay for a task that must run alone, during a cooldown; otherwise 0.
 
-        To make room, the worker stops fetching until its other tasks have ended. That is costly, so a
-        cooldown follows. The delay is the rest of the cooldown, but at most `FIRST_WAIT_S`, because another
-        worker may be free.
+        A cooldown follows each time that the worker has stopped fetching to let a task run alone.
         """
+        # The delay is capped, because another worker may be free to run the task.
         return max(0.0, min(self._cooldown_ends_at - now, FIRST_WAIT_S))
 
     def timed_out(self, task_id: str, now: float) -> float:
@@ -102,14 +101,14 @@ class Isolation:
         return self._leave is not None
 
     def share(self, lock: LastAttemptLock) -> None:
-        """Sets the pool's lock that allows only one last attempt of a hanging task at a time."""
+        """Sets the lock with which the pool's workers take turns at running last attempts after timeouts."""
         self.last_attempt_lock = lock
 
     def set_aside(self, leave: Callable[[], object]) -> None:
         """Records that the supervisor has replaced this worker, because a task's last attempt occupies it.
 
-        The attempt is then no longer postponed, however long the worker's other runs take. ``leave`` drains
-        the worker. It is called after the attempt, or at once if the attempt is already over.
+        The attempt then waits for the worker's other runs without a time limit. ``leave`` drains the worker.
+        It is called after the attempt, or at once if the attempt is already over.
         """
         self._leave = leave
         if self.run is None:

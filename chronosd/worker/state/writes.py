@@ -39,7 +39,7 @@ class Batch:
     """Whether the command adds records to the history. Such a batch is dropped if Redis rejects it."""
 
     def failed(self, error: BrokerError) -> None:
-        """Records whether Redis may have executed any of the batch, after it failed or got no reply."""
+        """Notes whether Redis may have executed part of this batch despite ``error``."""
         self.resent |= not isinstance(error, BrokerUnavailable) or error.maybe_enqueued
 
 
