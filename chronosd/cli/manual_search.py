@@ -24,7 +24,8 @@ STOP_WORDS = """
 """
 """Words that are left out of a question, because they say nothing about its subject.
 
-The last line has other queues' words for a task. They are rare in the manual, so they would dominate a score.
+"Job" and "actor" are other libraries' words for a task. They are rare in the manual, so they would dominate a
+score.
 """
 
 SYNONYMS = {

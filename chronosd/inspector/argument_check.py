@@ -25,10 +25,7 @@ _MAX_NAME = 60
 
 
 class ArgumentCheck:
-    """Checks a task's arguments against the parameters of one kind's running handlers.
-
-    It reads Redis at most once, and only if the newest published declaration rejects the arguments.
-    """
+    """Checks a task's arguments against the parameters that running daemons declare for its kind."""
 
     def __init__(self, core: Core, kind: str) -> None:
         self._core = core
@@ -37,6 +34,8 @@ class ArgumentCheck:
 
     def problem(self, args: Any) -> str:
         """Returns why no running handler accepts these decoded arguments; empty if some handler might."""
+        # The client's catalog has the newest declaration. Those of the running daemons are read from Redis
+        # only if it rejects the arguments, and at most once.
         given = args if isinstance(args, dict) else {}
         if not _mismatch(self._newest, given):
             return ""
@@ -68,8 +67,8 @@ def _mismatch(kind: PublishedKind, given: dict[str, Any]) -> str:
 
 
 def _is_dead_letter(given: dict[str, Any]) -> bool:
-    """Whether arguments have the keys of a dead letter, as a handler of dead letters receives it.
+    """Whether the arguments look like the dict that a handler of dead letters receives.
 
-    A worker drops those keys of a dead letter that the function does not take, so they are no mismatch.
+    Extra fields in that dict are not an error, because a worker passes only those that the handler accepts.
     """
     return letter_without(json.dumps(dict.fromkeys(given)).encode(), ()) is not None

@@ -33,7 +33,7 @@ _MINUTES = 5
 _MIN_ENDS = 20
 """The fewest ended attempts from which a rate is computed.
 
-A queue of slow tasks may shrink although no attempt ends in some minutes.
+With slow tasks, so few attempts end per minute that the rate would be misleading, or even zero.
 """
 _STEADY_MINUTES = 2
 _MAX_DRIFT = 0.25
@@ -41,9 +41,15 @@ _MAX_DRIFT = 0.25
 _MIN_SPAN_S = 1.0
 """The shortest time from which the rate of arrivals is extrapolated."""
 _MIN_BATCH = 20
-"""The fewest additional arrivals in one minute that count as a batch, and not as chance."""
+"""The margin by which a busy minute must exceed twice the last minute's arrivals to be a batch.
+
+A smaller difference may be chance.
+"""
 _LEVEL = 0.1
-"""A queue is level if its rates of arrivals and of ended attempts differ by at most this share."""
+"""The tolerance within which a backlog counts as neither growing nor shrinking.
+
+The rate of arrivals may differ from the rate of ended attempts by this fraction of the latter.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +98,7 @@ def _age_s(task: ListedTask, now: float) -> float:
 
 
 def _is_lull(ages_s: Sequence[float], oldest_s: float) -> bool:
-    """Whether the last minute's few arrivals may be just a pause between batches, as from a schedule."""
+    """Whether the last minute may have been a pause between batches of tasks, as from a schedule."""
     # Look for an earlier minute with far more arrivals. If batches recur faster than they are done, the
     # latest batch is less than half as old as the oldest task, so older tasks are ignored.
     by_minute = Counter(max(age_s, 0) // MINUTE_S for age_s in ages_s if age_s < oldest_s / 2)

@@ -30,7 +30,7 @@ from chronosd.inspector.search import Matching, Snapshot, digest, end_of_stream,
 from chronosd.task import WAITING_SETS, State, state_named
 
 PAGE: Final = 200
-"""The most tasks of one page."""
+"""The most tasks that a bulk action handles in one batch."""
 
 WAITING: tuple[State, ...] = (State.PENDING, *WAITING_SETS)
 """The states that a purge deletes by default: those of unfinished tasks that are not active."""
@@ -45,15 +45,16 @@ _WORKFLOWS_S = 1.0
 """The time limit for finding out which of the counted tasks belong to chains or groups."""
 
 _PACE_S = 0.1
-"""The interval between the pages of a rate-limited run.
+"""The interval between the batches of a rate-limited `run_all`.
 
-A page has as many tasks as the rate allows in this time, and longer pauses yield empty pages.
+A batch has as many tasks as the rate allows in this time. During a longer wait, an empty `Page` is yielded at
+this interval.
 """
 
 
 @dataclass(slots=True)
 class Page:
-    """What happened to the tasks of one page."""
+    """The result of a bulk action for one batch of tasks."""
 
     seen: int = 0
     """How many tasks were read."""
@@ -62,13 +63,13 @@ class Page:
     refused: list[tuple[ListedTask, Holder]] = field(default_factory=list)
     """The tasks that were not run, each with the other task that holds its unique lock."""
     next: str = ""
-    """Where the next page begins; empty at the end."""
+    """Where the next batch begins; empty at the end."""
     left_out: list[ListedTask] = field(default_factory=list)
     """Matching dead letters that were not run, because each has a ``decision``."""
     cleaned: list[ListedTask] = field(default_factory=list)
-    """Dead letters with a ``decision`` that were included, but not run.
+    """Dead letters that were not run despite ``include_decisions``, because they have cleaned up.
 
-    They have run their clean-up steps, so they can only run again from their start.
+    After its clean-up steps, a task can only run again from its start.
     """
 
 
@@ -87,7 +88,7 @@ class Moves:
     left_out: int = 0
     """How many matching dead letters were not run, because each has a ``decision``."""
     cleaned: int = 0
-    """How many dead letters with a ``decision`` were included, but not run: see `Page.cleaned`."""
+    """How many dead letters were not run despite ``include_decisions``, because they have cleaned up."""
 
     def add(self, page: Page) -> None:
         self.seen += page.seen
@@ -110,10 +111,10 @@ class Count:
     sleeping: int = 0
     """How many of the tasks are waiting tasks."""
     is_exact: bool = True
-    """Whether the action changes only the counted tasks.
+    """Whether the bulk action changes only the counted tasks.
 
-    False if counting has reached a limit: the action may then change more tasks, but none that is enqueued
-    later.
+    False if the count has reached ``most_ids`` or ``within_s``. The action may then change further tasks that
+    were enqueued before the count.
     """
     in_workflows: int = 0
     """How many of the tasks belong to a chain or group that waits for them.
@@ -286,17 +287,16 @@ def run_all(
     state: State = State.ARCHIVED,
     include_decisions: bool = False,
 ) -> Iterator[Page]:
-    """Runs the dead letters of a queue again, or its retries now. Waiting tasks are never woken.
+    """Makes a queue's dead letters or retries pending, and yields the result of each batch.
 
-    Args:
-        rate: tasks per second.
+    Waiting tasks are never woken. ``rate`` is in tasks per second.
 
-    Raises BrokerError, and ValueError for another state.
+    Raises BrokerError, and ValueError unless ``state`` is ``archived`` or ``retry``.
     """
     if state not in RUNNABLE:
         raise ValueError(f"state must be archived or retry (got {state.label})")
     start = runner.run(end_of_stream(queue))
-    retried: set[bytes] = set()  # a retry that fails again returns to a later page
+    retried: set[bytes] = set()  # a retry that fails again reappears in a later batch
 
     def is_chosen(task: ListedTask) -> bool:
         if state is State.RETRY and (task.is_sleeping or task not in start or digest(task.id) in retried):
@@ -324,7 +324,7 @@ def run_all(
 
 
 def pause_until(instant: float) -> Iterator[Page]:
-    """Sleeps until a monotonic instant, and yields empty pages meanwhile so that the caller can stop."""
+    """Sleeps until a monotonic instant, and regularly yields an empty `Page` so the caller can stop."""
     while (left_s := instant - time.monotonic()) > 0:
         time.sleep(min(left_s, _PACE_S))
         yield Page()

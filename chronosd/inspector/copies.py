@@ -23,7 +23,11 @@ Longer arguments might not fit into the console's form once they are indented an
 
 
 def can_copy(task: TaskDetails) -> bool:
-    """Whether a task has ended, and a new task with its arguments and key can replace it."""
+    """Whether an operator can copy a finished task by enqueueing its arguments and key again.
+
+    That is not possible if the copy would lose something, such as steps, headers or a workflow. The arguments
+    must also be editable.
+    """
     message = task.message
     if message is None or task.problem or task.state not in FINAL_SETS:
         return False

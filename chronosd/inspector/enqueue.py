@@ -38,7 +38,7 @@ _RETENTION = "1h"
 It lets the console show the task's result.
 """
 _ADDED_BY_DJANGO = ("priority", "run_after", "sent_at", "backend")
-"""Django's backend stores these facts of a call beside its arguments."""
+"""The fields that the Django backend adds to a task's stored arguments. A copy omits them."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,6 +18,6 @@ def spellings(text: str) -> frozenset[str]:
 
 
 def occurs_in(part: str, text: str) -> bool:
-    """Whether ``text`` has one of the spellings of ``part``, ignoring case."""
+    """Whether ``text`` contains ``part``, ignoring case, either as is or escaped by repr or JSON."""
     folded = text.casefold()
     return any(spelling in folded for spelling in spellings(part))

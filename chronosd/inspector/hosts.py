@@ -25,9 +25,10 @@ _CONFIRM_S = 1.0
 _MIN_TIMEOUT_S = 2 * READ_EVERY_S
 _POLL_S = 0.1
 _FIRST_STATE_POLLS = 20
-"""How many times a starting daemon's state is polled before the daemon counts as too old for orders.
+"""How many times to poll Redis for the state that a starting daemon publishes.
 
-A daemon writes its state one round trip after its announcement, and until then looks like an old version.
+A daemon publishes its state one round trip after its announcement. If none appears, the daemon counts as an
+old version that cannot take orders.
 """
 
 
@@ -53,7 +54,8 @@ def _unpaired(
 ) -> tuple[list[Daemon], list[Daemon]]:
     """Matches ended daemons with their replacements, and returns the unmatched ended and started daemons.
 
-    A started daemon replaces the daemon with the same ``role`` that has ended most recently before its start.
+    A replacement has the same ``role``, and starts after the old daemon's end. Among several ended daemons,
+    it replaces the most recent.
     """
     events = [(daemon.at - daemon.uptime_s, False, daemon) for daemon in started]
     events += [(daemon.at, True, daemon) for daemon in ended]

@@ -16,7 +16,7 @@ from chronosd.broker.tasks.ended import EndedTask, Entry, decode, read_entries
 from chronosd.inspector.ended import as_in_line
 
 _ENTRIES = 256
-"""How many entries one round trip reads, for all tasks together."""
+"""How many stream entries of the history one round trip reads, for all searches together."""
 _MIN_ENTRIES = 4
 
 Searches = Mapping[tuple[str, str], "Search"]

@@ -30,7 +30,7 @@ def levels_of(config: Config | None, queue: str) -> tuple[str, ...]:
 
 
 def named_queue_of(config: Config | None, level: str) -> str:
-    """The name under which a level is shown: ``emails`` for ``emails.high``."""
+    """Returns the name to show for a Django priority queue, such as ``emails`` for ``emails.high``."""
     return level if config is None else priority_queues.named_queue_of(config, level)
 
 
@@ -50,9 +50,9 @@ def in_any_level(config: Config | None, queue: str, act: Callable[[str], T]) -> 
 
 
 def without_implied(config: Config | None, names: Iterable[str]) -> list[str]:
-    """Returns the queue names without the ``.high`` and ``.low`` levels that are only implied.
+    """Returns the queue names without the implicit Django priority queues, such as ``emails.high``.
 
-    A level is implied if the configuration does not list it itself.
+    A priority queue stays in the result if the configuration lists it explicitly.
     """
     return [name for name in names if config is None or not priority_queues.is_implied(config, name)]
 
@@ -67,7 +67,10 @@ def without_empty_levels(config: Config | None, stats: Iterable[QueueStats]) -> 
 
 
 def with_levels_joined(config: Config | None, stats: Iterable[QueueStats]) -> tuple[QueueStats, ...]:
-    """Returns the queues' statistics, with Django's ``NAME.high`` and ``NAME.low`` added to ``NAME``."""
+    """Returns the queues' statistics, with Django's priority queues merged into their main queue.
+
+    For example, the counts of ``emails`` include those of ``emails.high`` and ``emails.low``.
+    """
     rows = {row.queue: row for row in stats}
     for name in list(rows):
         parts = [rows[level] for level in levels_of(config, name) if level in rows]

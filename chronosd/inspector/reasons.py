@@ -79,12 +79,18 @@ _MAX_REASONS = 50
 """The most reasons of one kind in one queue; further errors are counted together."""
 
 _MAX_DIFFERENT = 20
-"""How many distinct words a reason counts where its errors differ; further words share one count."""
+"""The most distinct values to count for one varying word of an error, such as a host name.
+
+Further values share one count.
+"""
 SAMPLES = 5
 _MAX_ARGS = 200
 
 _CHILDREN_S = 60.0
-"""How long grouped dead letters stay valid if one is a child, whose parent may yet handle the failure."""
+"""How long a `Reasons` may be reused after it has read a failed child.
+
+The child's decision changes if its parent handles the failure later.
+"""
 
 _NAME = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{1,10})?")
 
@@ -120,7 +126,7 @@ class ErrorPattern:
 
     @property
     def is_specific(self) -> bool:
-        """Whether the errors differ in so few words that the pattern's `name` selects all of them."""
+        """Whether the pattern is narrow enough that its `name` selects every error that it covers."""
         # `has_name` rejects an error if too many of its words, identifiers aside, fall into gaps.
         return len(self.varying) <= _MAX_VARYING * len(self.words)
 
@@ -136,7 +142,7 @@ class ErrorPattern:
         return f"{digest}-{gaps:x}" if gaps else digest
 
     def has_name(self, name: str, kind: str) -> bool:
-        """Whether a ``--reason`` name selects a task of this kind, given that ``self`` is its error."""
+        """Whether ``--reason NAME`` selects a task that has this error and the kind ``kind``."""
         gaps = int(name.partition("-")[2] or "0", 16)
         words = tuple(None if gaps >> position & 1 else word for position, word in enumerate(self.words))
         if len(_text_in_gaps(self.words, words)) > _MAX_VARYING * len(words):
@@ -151,9 +157,9 @@ class ErrorPattern:
         return replace(self, words=words, varying=self.varying | other.varying | gaps)
 
     def _with_statuses(self) -> list[str | None]:
-        """Returns the words, with a None replaced by text such as ``…503…`` if it hides an HTTP status.
+        """Returns ``words``, with text such as ``…503…`` for each varying word that has an HTTP status.
 
-        A status may be part of a word that differs, as in ``status=503,id=17``.
+        For example, ``status=503,id=17`` varies between errors, but its status must still be shown.
         """
         statuses = dict(self.statuses)
         return [
@@ -163,12 +169,16 @@ class ErrorPattern:
 
 
 def _without_identifiers(words: Words) -> list[str | None]:
-    """The words, with a gap for each that has a digit."""
+    """Returns an error's words, with None in place of each word that contains a digit, such as an id."""
     return [None if word is None or _DIGIT.search(word) else word for word in words]
 
 
 def _text_in_gaps(words: Words, shared: Words) -> set[int]:
-    """Returns the indexes at which ``shared`` has None, while ``words`` has a word without digits."""
+    """Returns the indexes at which an error differs from similar ones, ignoring words with digits.
+
+    ``words`` are the error's words. ``shared`` are the words of all these errors, with None where they
+    differ.
+    """
     pairs = enumerate(zip(words, shared, strict=True))
     return {position for position, (word, kept) in pairs if kept is None and word and not _DIGIT.search(word)}
 
@@ -211,7 +221,7 @@ def _statuses(line: str) -> tuple[tuple[int, str], ...]:
 def _is_status(number: str, before: str, after: str) -> bool:
     """Whether a three-digit number is an HTTP status, judging by the text around it.
 
-    It is in ``HTTP 410`` and ``410 Gone``, but not in ``order 410``.
+    For example, ``HTTP 410`` and ``410 Gone`` contain a status, but ``order 410`` does not.
     """
     if after.lower().startswith((_PHRASES.get(number, "\n"), *_AFTER_ANY_STATUS)):
         return True
@@ -249,7 +259,7 @@ class Reason:
     Empty for the catch-all "other errors", which is used once a kind has fifty reasons.
     """
     fixed: list[str | None] = field(repr=False)
-    """The words that the errors share, with None also for words with digits, such as ids."""
+    """The words of the errors, with None for each word that varies or contains a digit, such as an id."""
     times: list[float] = field(default_factory=list, repr=False)
     """When each of the tasks was archived, in unix seconds; the newest last."""
     samples: deque[Sample] = field(default_factory=lambda: deque(maxlen=SAMPLES), repr=False)
@@ -264,11 +274,11 @@ class Reason:
     varying: set[int] = field(default_factory=set, repr=False)
     """The indexes of the words that differ among the errors, ignoring words with digits, such as ids."""
     failure_times: list[float] = field(default_factory=list, repr=False)
-    """When each plain failure was archived, which is each dead letter without a decision."""
+    """The times at which the dead letters without a decision were archived."""
     compensated_times: list[float] = field(default_factory=list, repr=False)
-    """When each task was archived whose handler acted on a step's error and then gave up.
+    """The times at which the dead letters with the decision ``compensated`` were archived.
 
-    These tasks have the decision ``compensated``, but are reported as failures.
+    These tasks have undone their work after a failure, and are still reported as failures.
     """
 
     @property
@@ -317,7 +327,11 @@ class Reason:
             self.samples.append(Sample(task.id, args, at, task.queue, task.decision))
 
     def widen(self, shared: list[str | None]) -> None:
-        """Generalizes the pattern to cover a new error; ``shared`` has None where the errors differ."""
+        """Generalizes the pattern to cover a new error.
+
+        ``shared`` is the new value of ``words``: the words that all errors share, with None where they
+        differ.
+        """
         for position, (old, new) in enumerate(zip(self.words, shared, strict=True)):
             if old is not None and new is None:
                 self.differences[position] = Counter({old: self.count})

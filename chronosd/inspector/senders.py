@@ -44,7 +44,7 @@ class Senders:
         return task.state is State.COMPLETED and self.is_sender(task)
 
     def is_celery(self, kind: str) -> bool:
-        """Whether a kind is a Celery task. A schedule of such a kind only sends Celery messages."""
+        """Whether a kind is a Celery task, in which case the tasks that its schedules enqueue are senders."""
         return kind in self._kinds
 
     @cached_property

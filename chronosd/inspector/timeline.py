@@ -58,7 +58,7 @@ class Child:
     progress: str = ""
     """A phrase such as ``2 of 3 tasks succeeded``; empty for a single task."""
     task: WorkflowPart | None = None
-    """The workflow's only task, if it has just one and that is stored."""
+    """The child's task, if the child consists of a single task that is still in Redis."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,14 +88,15 @@ class Timeline:
     entries: tuple[Entry, ...] = ()
     unlisted: int = 0
     is_ordered: bool = False
-    """Whether the order of all entries is known."""
+    """Whether the order of all items in ``entries`` is known."""
     waiting_since: float | None = None
 
 
 def read_steps(queue: QueueKeys, task_id: str) -> Command[dict[str, bytes]]:
     """Reads the hash fields of a task's steps and waits, and the note that records their order.
 
-    Each result is cut to its last bytes, which mark the type of the step.
+    The steps' return values are not read. Only their last bytes are returned, which encode the type of the
+    step.
     """
     return call("read_steps", (queue.task(task_id),), [JOURNAL_NOTE], by_name)
 

@@ -22,7 +22,7 @@ _MAX_NAME = 200
 _MAX_MESSAGE = 10_000
 """The maximum length of a message or remedy. It is generous, so that a shell command in it stays whole.
 
-A command that was cut off would lose its final option ``-c``.
+A command that was cut off would lose its ``-c FILE``, and might use another configuration.
 """
 _INVISIBLE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u200b-\u200f\u202a-\u202e\u2066-\u2069]")
 """Matches control, zero-width and bidirectional characters, with which one text could imitate another."""

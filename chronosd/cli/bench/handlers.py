@@ -19,7 +19,7 @@ from chronosd.task import Task
 VARIABLE = "CHRONOSD_BENCH_TALLY"
 """The environment variable that holds the path of the shared file in workers."""
 CAPACITY = 1_000_000
-"""The number of tasks for which the file has room."""
+"""The number of tasks that fit into the shared file in which handlers count their starts."""
 
 KINDS = {
     "bench:async": "chronosd.cli.bench.handlers:noop",

@@ -177,12 +177,15 @@ class Load:
     run_slow: int
     """The number of tasks for the slower throughput cases: sync handlers, or a concurrency of 1."""
     ceiling: int
-    """The number of tasks for measuring the server's maximum rate, if ``throughput`` is not selected."""
+    """The number of tasks for the benchmark ``ceiling``, which measures Redis's maximum rate.
+
+    The benchmark ``throughput`` measures that rate too, but does not use this number.
+    """
     latency: int
     """The number of tasks per queue for measuring latency."""
     delayed: int
     mixed: int
-    """How often the ``mixed`` measurement is repeated."""
+    """The number of rounds of the benchmark ``mixed``, in which fast and slow tasks share a queue."""
     workflows: int
     """The number of chains to measure, which is also the number of groups."""
     idle_s: float

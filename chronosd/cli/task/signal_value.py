@@ -94,10 +94,10 @@ def _advice(text: str) -> str:
 
 
 def _piped() -> bytes:
-    """Returns the input that was piped to this command alone, or empty bytes if there is none.
+    """Returns the input on stdin if it is meant for this command; otherwise empty bytes.
 
-    Stdin that the calling script may share stays unread. Raises InvalidTask if such input might be the
-    signal's value.
+    Input that may be meant for the calling script stays unread. Raises InvalidTask if it is unclear which of
+    the two should read the input.
     """
     try:
         fd = sys.stdin.fileno()

@@ -55,11 +55,12 @@ class EarlyConnections:
             _close_sqlalchemy()
 
     def inherit(self) -> None:
-        """Lets a daemon's only worker keep the connections, unless an earlier worker has died.
+        """Lets a daemon's only worker keep the connections that were opened before the fork.
 
-        In that case they are disconnected. The dead worker's task may have left a transaction open, which
-        would survive because the template still holds the connection.
+        If an earlier worker has died, this disconnects them instead.
         """
+        # A dead worker's task may have left a transaction open. The transaction would survive, because the
+        # template still holds the connection.
         if not (descriptors := self._descriptors()):
             return
         if all(map(_exists, filter(None, self._users))):

@@ -37,7 +37,7 @@ class PrivateName(NamedTuple):
     """The name within the module: ``name`` or ``Class.name``."""
     needed_for: str
     since: tuple[int, int] = OLDEST_CELERY
-    """The first tested version of Celery that has it."""
+    """The first tested version of Celery in which this name exists."""
 
 
 PRIVATE_NAMES = (
@@ -107,7 +107,10 @@ STDLIB_NAMES = (
 
 
 def warnings(*, has_greenlets: bool = False) -> Iterator[str]:
-    """Reports versions that are newer than any tested one, and the private names that are missing."""
+    """Yields warnings about a Celery or Python that is newer than tested, or lacks private names.
+
+    These are the undocumented names on which the adapter depends, such as those in `PRIVATE_NAMES`.
+    """
     version = celery.VERSION[:2]
     if version > NEWEST_CELERY:
         yield _untested("Celery", version, NEWEST_CELERY)

@@ -60,11 +60,11 @@ def _watch_events(request: Request) -> list[str]:
 
 
 def _note_logged() -> None:
-    """Sets `is_logged`, so that the worker does not report the task's failure to Sentry a second time.
+    """Records in `is_logged` whether Celery has logged the task's failure.
 
-    The flag is False if Celery's logger is disabled, as by ``disable_existing_loggers``, and so has reported
-    nothing.
+    Sentry gets logged failures from the log, so the worker must not report them again.
     """
+    # Celery logs nothing if its logger is disabled, as by `disable_existing_loggers`.
     is_logged.set(not request_module.logger.disabled)
 
 

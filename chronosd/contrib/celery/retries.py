@@ -28,10 +28,10 @@ from chronosd.handlers.outcome import QueuedRetry, Reported, describe, safe_str,
 from chronosd.values.payload import encode_json
 
 HOLD_S = 5.0
-"""The minimum delay with which Celery's retry is enqueued, at first as a separate task.
+"""The minimum delay of a retry that a Celery task sends.
 
-When the current attempt ends, the retry becomes the same task's next attempt. The delay keeps other workers
-from starting the retry before then.
+The retry is enqueued as a separate task, and is merged into the original task when the attempt ends. The
+delay keeps other workers from starting the retry before then.
 """
 
 

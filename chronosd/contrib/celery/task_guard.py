@@ -40,7 +40,10 @@ class TracedTask:
     run: Run
     request: Request
     owned_until: float
-    """The monotonic time before which no other worker can report the task as lost."""
+    """The monotonic time until which the task's lease is surely valid.
+
+    Afterwards, another worker may assume that this worker has died, and report the task to Celery as failed.
+    """
     has_soft_limit: bool = True
     is_in_body: bool = False
     has_returned: bool = False
@@ -48,13 +51,16 @@ class TracedTask:
     has_sent: bool = False
     """Whether the task has sent a message."""
     revocation: str = ""
-    """The stored value of the last revocation whose Unix signal was delivered to the task."""
+    """The last revocation, as read from Redis, for which the task was sent a Unix signal.
+
+    It keeps one revocation from sending its signal twice.
+    """
 
     def check(self, *, is_retry: bool = False) -> None:
-        """Raises Interrupted if the task was interrupted, or was reported as lost.
+        """Raises Interrupted if the task was interrupted, or another worker has reported it as failed.
 
-        With ``is_retry``, an interruption by a time limit or a drain is tolerated, because Celery lets such a
-        task retry.
+        Another worker does that if it assumes that this worker has died. With ``is_retry``, a time limit or a
+        drain raises nothing, because Celery allows a retry after those.
         """
         run = self.run
         if run.is_interrupted and not (is_retry and run.cancelled in (Cancelled.TIMEOUT, Cancelled.DRAIN)):
@@ -66,9 +72,10 @@ class TracedTask:
             raise Interrupted(Cancelled.LOST.value)
 
     def _claim_end(self) -> bool:
-        """Reserves in Redis the right to store the task's outcome; False if the task was reported as lost.
+        """Reserves in Redis the right to store the task's outcome, and returns whether that worked.
 
-        Returns True if Redis does not answer.
+        Returns False if another worker has already reported the task as failed, and True if Redis does not
+        answer.
         """
         # A task in a workflow waits out an outage of Redis here, because it would have to wait anyway to send
         # the workflow's next task.
@@ -108,9 +115,9 @@ def guarded_tracer(task: Any, build: Callable[[], Any]) -> Any:
 def _guard(function: Callable[..., Any], task: Any = None) -> Callable[..., Any]:
     """Wraps a task's function, so that `TracedTask.check` runs after it has returned or raised.
 
-    Without ``task``, the function is a method, and the task is its first argument, because other task classes
-    may inherit the method.
+    Omit ``task`` if the function is a method of a task class.
     """
+    # Several task classes may inherit one method, so its task is taken from `self`, the first argument.
 
     @wraps(function)
     def guarded(*args: Any, **kwargs: Any) -> Any:
@@ -150,10 +157,10 @@ def _is_deferred(function: Callable[..., Any]) -> bool:
 
 
 def check_message(headers: Mapping[str, Any], **_: Any) -> None:
-    """Raises Interrupted if a task keeps running after its interruption, and retries or replaces itself.
+    """Raises Interrupted if an interrupted task tries to retry or replace itself.
 
-    This is a receiver of ``before_task_publish``. The task may still send other tasks, for example to clean
-    up. It may also retry after a time limit or a drain: see `TracedTask.check`.
+    This is a receiver of ``before_task_publish``. Sending other tasks is allowed, for example to clean up. So
+    is a retry after a time limit or a drain.
     """
     if own := traced.get(threading.get_ident()):
         own.has_sent = True

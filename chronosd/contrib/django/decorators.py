@@ -25,7 +25,10 @@ _DECORATORS = (
 _IMPORT = re.compile(rb"(?:\bfrom [\w.]+ +)?\bimport\b[ \t]*(?:\([^)]*|(?:.*\\\r?\n)*.*)")
 _KINDS = ("chronosd.Kind", "chronosd.handlers.kind.Kind")
 _REGISTRATIONS = ("schedule", "connect", "register")
-"""The methods whose call at a module's top level does not suggest that the module is a script."""
+"""The names of methods that only register something, such as a signal's ``connect``.
+
+A module may call them at its top level. Any other call statement there suggests that the module is a script.
+"""
 
 _Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
 
@@ -129,15 +132,21 @@ def declaring_tasks(sources: Sequence[Source]) -> list[Source]:
 
 
 class _Search:
-    """The dotted names of the decorators and kinds that the search has found so far."""
+    """Collects the names of task decorators and kinds while a project's source files are read."""
 
     def __init__(self) -> None:
         self.decorators = set(_DECORATORS)
         self.kinds = set(_KINDS)
-        """The dotted names of `Kind` and its instances, whose attribute ``handler`` is a decorator."""
+        """The dotted names of the class `Kind`, and of the instances of it that have been found.
+
+        ``@NAME.handler`` declares a task for such a name.
+        """
 
     def read(self, source: Source) -> None:
-        """Adds a file's decorators and kinds to the search, and records the findings in ``source``."""
+        """Collects a file's decorators and kinds, and notes in ``source`` whether it declares tasks.
+
+        It also sets ``source.script_line`` if the file may be a script.
+        """
         if source.tree is None:
             source.declares_tasks = True  # so that importing it reports the syntax error
             return

@@ -21,7 +21,7 @@ def has_app() -> bool:
 
 
 def databases() -> dict[str, Connect]:
-    """Returns a function that connects to each database that may have the outbox table, keyed by alias."""
+    """Returns a dict from alias to connect function, for the databases that may have the outbox table."""
     return {alias: partial(_connect, alias) for alias in _aliases()} if has_app() else {}
 
 

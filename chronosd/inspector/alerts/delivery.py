@@ -119,12 +119,9 @@ def _certificate_hooks() -> list[str]:
 
 
 def _apprise_process_code() -> CodeType:
-    """Returns the compiled code of `apprise_process`, as of the running version of chronosd.
-
-    No module may import `apprise_process`, or its code could be that of another version.
-    """
-    # Another version may be on disk by now, so the code comes from the copy in `chronosd.snapshot`. Importing
-    # a module drops it from that copy.
+    """Returns the compiled code of the module `apprise_process`, from the running chronosd version."""
+    # An upgrade may have put another version on disk, so the code comes from the copy in `chronosd.snapshot`.
+    # Importing a module drops it from that copy, so no module may import `apprise_process`.
     spec: Any = importlib.util.find_spec("chronosd.inspector.alerts.apprise_process")
     code: CodeType = spec.loader.get_code(spec.name)
     return code

@@ -30,21 +30,21 @@ A recurring problem ends only after it has been absent for `_CALM_S`. A problem 
 steady rhythm thus causes at most six messages a day.
 """
 _LASTING_S, _LASTING_FACTOR = 3600.0, 3
-"""When a recurring problem is reported again.
+"""The thresholds for reporting a recurring problem again.
 
-Its current occurrence must have lasted `_LASTING_S`, and `_LASTING_FACTOR` times as long as its longest
-earlier occurrence.
+The problem must have been present for `_LASTING_S` at a stretch, and `_LASTING_FACTOR` times as long as ever
+before.
 """
 _RETRY_S, _RETRY_SHARE = 60.0, 0.9
 """The backoff for resending a message: ``_RETRY_SHARE * max(age of the message, _RETRY_S)``.
 
-That makes at most 14 attempts a day. They must be few, because a URL may report a failure although some of
-its recipients have the message.
+That makes at most 14 attempts a day. They must be few because they can cause duplicates: a send to several
+recipients may fail after reaching some of them.
 """
 _MAX_GENERAL = 40
-"""The most problems that `Ledger.without_queues` keeps.
+"""The most problems of the server and the daemons that `Ledger.without_queues` keeps.
 
-The supervisor stores them between passes, and reads them from a pipe with room for 64 KB.
+The result is sent to the supervisor through a pipe, so it must fit into 64 KB.
 """
 
 News = Literal["New", "Still", "Ended"]
@@ -66,12 +66,12 @@ class Alert:
     exception: str = ""
     """The most frequent type of the tasks' exceptions, if that is known."""
     sample: str = ""
-    """The id of one of the tasks. No message shows it: a producer may have chosen it."""
+    """The id of one affected task. Messages omit it, because an id may contain application data."""
     pool: str = ""
     detail: str = ""
     """A further fact, such as a backlog's main kind. The problem stays the same if this changes."""
     total: int = 0
-    """The size of the whole set, such as the dead letters, whose sample gave ``count``."""
+    """The number of tasks from which the sample for ``count`` was taken, such as all retries."""
     read: int = 0
     """The number of tasks in the sample that gave ``count``."""
 
@@ -86,7 +86,10 @@ class Alert:
         return row_of(self.code).same_as or self.code, *self.subject
 
     def can_become(self, other: Alert) -> bool:
-        """Whether the other problem may be a later form of this one."""
+        """Whether this problem may have turned into ``other``, instead of having ended.
+
+        For example, both have related codes and concern the same queue.
+        """
         if other.code == "data-lost":
             return bool(self.queue)
         family = row_of(self.code).family
@@ -103,7 +106,7 @@ class Sighting(NamedTuple):
     delay_s: float = 0.0
     """For how long passes must keep finding the problem before it is reported.
 
-    If infinite, the sighting causes no message, and only keeps a reported problem from ending.
+    If infinite, finding the problem causes no message, but keeps a reported problem from ending.
     """
     is_certain: bool = False
     """Whether the problem may be reported before a second pass has confirmed it."""
@@ -115,7 +118,7 @@ class Entry:
 
     alert: Alert
     at: float
-    """When the latest message about the problem was created; until then, when it was first seen."""
+    """When the latest message was created, or when the problem was first seen if there is no message."""
     news: News | None = None
     """The type of the latest message, such as "New", even if undelivered; None before the first."""
     count: int = 0
@@ -125,16 +128,16 @@ class Entry:
     untold: list[int] = field(default_factory=list)
     """The URLs that have not accepted the latest message yet, as positions in ``alerts.to``."""
     total: int = 0
-    """The size of the sampled set, such as the dead letters, at the time of the latest message."""
+    """How many tasks doctor could sample from (`Alert.total`) at the time of the latest message."""
     first_seen_at: float = 0.0
-    """When the problem's latest occurrence began."""
+    """When the problem was first seen; for a recurring problem, when it last came back."""
     last_seen_at: float = 0.0
     returns: int = 0
     """How many times in a row the problem has begun again soon after its end."""
     retry_at: float = 0.0
     """When the latest message is next sent to the URLs that have not accepted it."""
     longest_s: float = 0.0
-    """The length of the problem's longest earlier occurrence, since it became recurring."""
+    """The longest earlier stretch for which the problem was present, since it became recurring."""
 
     @property
     def is_open(self) -> bool:
@@ -143,12 +146,12 @@ class Entry:
 
     @property
     def is_recurring(self) -> bool:
-        """Whether the problem has returned so often that it stays open between its occurrences."""
+        """Whether the problem has returned so often that a short absence does not count as its end."""
         return self.returns >= _RETURNS
 
     @property
     def has_become_lasting(self) -> bool:
-        """Whether the current occurrence of a recurring problem is unreported, and unusually long."""
+        """Whether a recurring problem has come back, and has stayed unusually long without a new message."""
         usual_s = max(_LASTING_S, _LASTING_FACTOR * self.longest_s)
         is_untold = self.is_recurring and self.at < self.first_seen_at
         return is_untold and self.last_seen_at - self.first_seen_at >= usual_s
@@ -237,7 +240,7 @@ class Ledger:
         entry.news, entry.at, entry.untold, entry.retry_at = news, now, [*range(urls)], 0.0
 
     def forget(self, codes: Collection[str]) -> None:
-        """Drops the problems with these codes, without any news."""
+        """Drops the problems with these codes, without an "Ended" message."""
         self.entries = [entry for entry in self.entries if entry.alert.code not in codes]
 
     def without_queues(self) -> Ledger:

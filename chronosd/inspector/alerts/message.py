@@ -30,7 +30,7 @@ class Message(NamedTuple):
 
 
 def compose(config: Config, entries: Sequence[Entry]) -> Message:
-    """Returns a message with one line for the news of each ledger entry."""
+    """Returns an alert message with one line for each problem that is new, continues or has ended."""
     entries = sorted(entries, key=lambda entry: (entry.news == "Ended", bool(entry.alert.queue)))
     lines = [_line(entry) for entry in entries]
     ended = Counter(entry.news for entry in entries)["Ended"]

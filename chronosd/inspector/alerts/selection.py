@@ -98,8 +98,8 @@ def shared_sightings(
 def unread_alerts(namespace: Namespace, ledger: Ledger, found: Iterable[Alert]) -> Operation[list[Alert]]:
     """Returns the ledger's problems that still exist, although this pass has not ``found`` them.
 
-    Doctor reads only a sample of a queue's failed tasks, and other tasks may have displaced those of a
-    problem from it. Raises BrokerError.
+    A pass can miss a problem because doctor reads only a sample of a queue's failed tasks. Raises
+    BrokerError.
     """
     names = {alert.name for alert in found}
     absent = [
@@ -115,7 +115,7 @@ def unread_alerts(namespace: Namespace, ledger: Ledger, found: Iterable[Alert]) 
 
 
 def _chosen(findings: Sequence[Finding], daemons: Iterable[Daemon], now: float) -> Iterator[Finding]:
-    """Returns the findings that alerts report, except those about new dead letters."""
+    """Returns the findings that should cause an alert, except those about new dead letters."""
     # an examination names only the first few daemons with a problem, so each daemon is checked again below
     current = [
         finding
@@ -127,11 +127,9 @@ def _chosen(findings: Sequence[Finding], daemons: Iterable[Daemon], now: float) 
 
 
 def _delay_s(finding: Finding, expected: Expected) -> float | None:
-    """Returns the `Sighting.delay_s` for a finding; None if the finding must cause no alert.
-
-    Doctor may report a queue before its tasks have waited for ``alerts.wait``, for example if no worker
-    serves it. Alerts apply that limit here.
-    """
+    """Returns how many seconds a finding must persist before it causes an alert; None for no alert."""
+    # Doctor may report a queue before its tasks have waited for `alerts.wait`, for example if no worker
+    # serves it. So that limit is checked here.
     row = row_of(finding.code)
     if expected.config and expected.config.alerts and finding.code in expected.config.alerts.ignore:
         return None
@@ -166,10 +164,11 @@ def _alert_of(finding: Finding) -> Alert:
 
 
 def _with_total(namespace: Namespace, alert: Alert) -> Operation[Alert]:
-    """Adds the sizes of the sample and of the whole set to an alert whose count comes from a sample.
+    """Returns an alert with ``read`` and ``total`` filled in, if its count comes from a sample.
 
-    With them, the ledger notices that a problem grows even after it has filled the sample.
+    ``read`` is the size of the sample, and ``total`` the number of retries or recent dead letters.
     """
+    # The count cannot exceed the sample's size, so the ledger needs the total to notice further growth.
     state = row_of(alert.code).counted_in
     if state is None:
         return alert
@@ -239,9 +238,9 @@ def _failures(queue: QueueKeys) -> Operation[list[_Failure]]:
 
 
 def exception_in(error: str) -> str:
-    """Returns the exception type with which an error's text begins; empty if it may be other text.
+    """Returns the exception type at the start of an error's text; empty if none is recognized.
 
-    For example, the error of `SkipRetry`, or of a handler in Go, consists only of the application's text.
+    Some errors have no type, such as those of `SkipRetry` or of a handler in Go.
     """
     name = error.partition(": ")[0]
     built_in = getattr(builtins, name, None)

@@ -37,9 +37,9 @@ class Shared:
     sender: str
     ledger: Ledger = field(default_factory=Ledger)
     daemons: dict[str, tuple[float, list[Alert]]] = field(default_factory=dict)
-    """For each daemon with alerts, the time of its last pass and its own problems."""
+    """The time of the last pass and the local problems, for each daemon with the setting ``alerts``."""
     has_ledger: bool = False
-    """Whether the hash has a ledger. It has none after a loss of the data, for example."""
+    """Whether Redis has a stored ledger. It has none after a loss of its data, for example."""
 
     @property
     def backup_sender(self) -> str:
@@ -55,9 +55,9 @@ class Shared:
 def take_alerts(
     namespace: Namespace, daemon: str, own: Sequence[Alert], lease_s: float, running: Collection[str]
 ) -> Command[Shared]:
-    """Stores a daemon's own problems in the hash of alerts, and reads the whole hash.
+    """Publishes a daemon's local problems, and returns the alert state that all daemons share.
 
-    The daemon becomes the sender, unless another daemon in ``running`` holds the sender's lease.
+    The daemon also becomes the sender, unless another daemon in ``running`` holds the sender's lease.
     """
     args = [daemon, orjson.dumps(own), math.ceil(lease_s * 1000), _KEPT_S, *running]
     return call("take_alerts", (namespace.alerts,), args, _shared)

@@ -76,9 +76,9 @@ class _PassFailure(NamedTuple):
 
     alert: Alert
     error: str = ""
-    """The text for the daemon's status and log, if the cause may lie in this daemon.
+    """The error message for the daemon's status and log; empty if Redis is down or refuses commands.
 
-    It is empty if Redis is down or refuses commands.
+    Only a failure that may be this daemon's own fault has a message.
     """
     is_certain: bool = False
 

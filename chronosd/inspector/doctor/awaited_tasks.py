@@ -12,7 +12,7 @@ from chronosd.inspector.doctor.finding import Finding
 from chronosd.inspector.waiting import end_wait_for
 
 _OUTAGE_S = 300.0
-"""A task that delays a reload or a worker's replacement for longer than this is an error.
+"""How long a task may delay a reload or a worker's replacement before the finding is an error.
 
 The supplied Prometheus rule has the same limit.
 """

@@ -45,8 +45,7 @@ from chronosd.task import FINAL_SETS, SET_STATES, WAITING_SETS, State
 _UNSTARTED_S = 20.0
 """An entry that was fetched this long ago, but has not started, is reported as abandoned.
 
-A shorter wait is normal. A blocking read delivers a task before it is marked as started, and if the reply is
-lost, the worker's heartbeat requeues the task after 5 s.
+A shorter delay is normal: if the reply to a fetch is lost, the worker needs 5 s to requeue the task.
 """
 
 _GO_CONSUMER = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -184,7 +183,7 @@ def _misplaced(queue: QueueKeys, facts: Facts) -> Iterator[Finding]:
 
 
 def _without_message(queue: QueueKeys, facts: Facts) -> Iterator[Finding]:
-    """Yields the findings for the remains of a deleted task: its entries, set members or hash."""
+    """Yields a finding for each leftover of a deleted task in the stream, a sorted set or its hash."""
     for state in facts.sets:
         yield Finding(
             "no-task",

@@ -29,7 +29,11 @@ class _Task(NamedTuple):
 
 
 class _Lead(NamedTuple):
-    """One step of the search for a deadlock: the tasks that block a child, and their own children."""
+    """What the search for a deadlock has learned about one child workflow.
+
+    ``blockers`` are the tasks that block the child. ``children`` maps the id of each child of a blocker to
+    that blocker.
+    """
 
     blockers: list[_Task]
     children: dict[str, _Task]
@@ -101,8 +105,8 @@ def _read_lead(namespace: Namespace, root: str, near: str) -> Operation[_Lead]:
 def _blockers(namespace: Namespace, root: str, near: str) -> Operation[list[_Task]]:
     """Returns the tasks in the state ``retry`` that keep a child workflow from finishing.
 
-    Such a task either belongs to the child, or holds an ordered key that a pending task of the child needs.
-    ``root`` is the child's id, and ``near`` a queue in which to look for its record.
+    Such a task belongs to the child, or is ahead of one of the child's pending tasks in an ``ordered`` queue.
+    ``root`` is the child's id, and ``near`` a queue in which to look for the workflow record.
     """
     if (record := (yield from find_record(namespace, root, [near]))) is None:
         return []

@@ -33,7 +33,7 @@ Stacks = Mapping[tuple[str, str], str]
 
 @dataclass(slots=True)
 class LocalDaemons:
-    """The answers of the daemons that run one configuration on this host."""
+    """The status and metrics of the daemons that run one configuration on this host."""
 
     answers: list[tuple[ControlClient, DaemonStatus]] = field(default_factory=list)
     """Each daemon that has answered: its control client, and its status with its metrics."""

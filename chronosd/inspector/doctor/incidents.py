@@ -18,9 +18,9 @@ from chronosd.wording import counted, shortened
 
 _MANY_CRASHES = 5
 _EXPIRED_SHARE = 0.05
-"""The share of a queue's attempts above which its expired tasks are reported.
+"""A queue is reported if its expired tasks exceed this fraction of its number of attempts.
 
-The supplied Prometheus rules have the same limit, and the same `_MANY_CRASHES`.
+The supplied Prometheus rules have the same values for this limit and for `_MANY_CRASHES`.
 """
 
 

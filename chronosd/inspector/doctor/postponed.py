@@ -45,7 +45,10 @@ def check_postponed(
 
 
 def _postponed_s(task: ListedTask, attempts: Sequence[TaskAttempt], free_starts: int) -> float:
-    """Returns for how long a task has been postponed again and again; 0 if its last attempt was not."""
+    """Returns the seconds that a task has spent in its current series of postponements.
+
+    Returns 0 if its most recent attempt was not postponed.
+    """
     # Only the newest attempts are stored. If all of them were postponed, their pace is extrapolated to
     # `free_starts`, the number of starts that used up no retry. That number omits Celery's postponements, so
     # those are assumed to have begun at the enqueue.

@@ -39,7 +39,7 @@ _EXPIRED_S = 3600.0
 _GONE_S = 900.0
 """A consumer without tasks counts as gone after this silence; a live worker is active far more often."""
 _FAR_S = 20 * 365 * 86_400
-"""A time this far ahead was written in milliseconds instead of seconds."""
+"""A task's score this far in the future was probably written in milliseconds, not seconds."""
 _LAST_ID = f"{2**64 - 1}-{2**64 - 1}"
 _PER_CONSUMER, _SILENT = 100, 50
 """The most entries of one silent consumer, and the most such consumers, that are read."""
@@ -433,8 +433,8 @@ def _silent(consumer: Consumer, expected: Expected) -> Finding:
 def check_follow_ups(queue: QueueKeys) -> Operation[list[Finding]]:
     """Returns a finding if daemons are late in processing a queue's follow-ups for other cluster nodes.
 
-    The finding is an error if a sampled follow-up is undelivered, and a warning if they only await deletion.
-    Raises BrokerError.
+    The finding is an error if a late follow-up has not reached its node. It is a warning if the checked
+    follow-ups were delivered, but not deleted yet. Raises BrokerError.
     """
     try:
         page = yield from send(read_follow_ups(queue, "0"))

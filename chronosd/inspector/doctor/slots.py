@@ -199,11 +199,9 @@ def _holder(queue: QueueKeys, kind: str, active: Sequence[ListedTask]) -> Operat
 
 
 def _is_succeeding(queue: QueueKeys, kind: str) -> Operation[bool]:
-    """Whether daemons have recently run a kind, and do not count it as failing.
-
-    Timeout errors alone prove no outage: a crawler always has some, and after an outage they remain on the
-    tasks that await a retry.
-    """
+    """Whether daemons have recently run a kind, and its failures are too few to count as an outage."""
+    # Timeout errors on tasks are not enough to diagnose an outage: a crawler always has some, and after an
+    # outage they remain on the tasks that await a retry.
     daemons = (yield from if_reachable(queue.namespace, read_daemons(queue.namespace))) or ()
     has_run = any(
         (totals.queue, totals.kind) == (queue.name, kind)

@@ -40,16 +40,16 @@ class DeadLetterGroup:
     by_queue: tuple[tuple[str, int], ...] = ()
     """The (queue, count) pairs of the dead letters, highest first; empty for a group of one reason."""
     unread_until: float = 0.0
-    """The unix time back to which the queue's dead letters were read, if older ones were skipped.
+    """The unix time before which the queue's dead letters were left unread; 0 if all were read.
 
-    It is 0 otherwise, and for a group of several reasons.
+    It is also 0 for a group of several reasons.
     """
     failure_times: tuple[float, ...] = ()
     """When each plain failure was archived. Bulk reruns leave out the other dead letters."""
     compensated_times: tuple[float, ...] = ()
-    """When each task was archived whose handler acted on a step's error and then gave up.
+    """The times at which the dead letters with the decision ``compensated`` were archived.
 
-    These tasks have the decision ``compensated``, but count as failures in `reported_since`.
+    These tasks have undone their work after a failure, and count as failures in `reported_since`.
     """
 
     @property
@@ -59,12 +59,12 @@ class DeadLetterGroup:
 
     @property
     def decisions(self) -> int:
-        """The number of dead letters that are decisions, which bulk reruns leave out."""
+        """The number of dead letters that have a decision. Bulk reruns leave them out."""
         return len(self.times) - len(self.failure_times)
 
     @property
     def failure_samples(self) -> list[Sample]:
-        """The ``samples`` that are not decisions."""
+        """The ``samples`` that have no decision."""
         return [sample for sample in self.samples if sample.decision is None]
 
     @property
@@ -171,16 +171,20 @@ def _of_cause(cause: Cause, alike: Counter[str]) -> DeadLetterGroup:
 
 
 def _key(shape: str, alike: Counter[str]) -> str:
-    """Returns a stable id for a group. ``shape`` describes what stays the same as the group grows.
+    """Returns an id for a group of dead letters, which does not change when the group grows.
 
-    ``alike`` counts the groups of each shape so far, which keeps their ids distinct. It is updated.
+    ``shape`` is the group's constant part, such as its kind and exception type. ``alike`` counts the groups
+    of each shape, which keeps their ids distinct. This call updates it.
     """
     alike[shape] += 1
     return blake2b(f"{shape} {alike[shape]}".encode("utf-8", "replace"), digest_size=6).hexdigest()
 
 
 def _most(counts: Iterable[tuple[str, int]]) -> tuple[tuple[str, int], ...]:
-    """Prepares (word, count) pairs for display: the catch-all "" becomes "others", and comes last."""
+    """Prepares the (value, count) pairs of one varying word in an error message for display.
+
+    The value "" stands for all values that were not counted separately. It becomes "others", and comes last.
+    """
     return tuple(
         sorted(((word or "others", count) for word, count in counts), key=lambda pair: pair[0] == "others")
     )

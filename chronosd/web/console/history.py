@@ -153,8 +153,8 @@ def charts(live: LiveHistory, now: float) -> list[Chart]:
 def of_kind(live: LiveHistory, kind: str, now: float) -> list[Chart]:
     """Returns a kind's charts of attempts, failed attempts and run time; [] if it has no attempts.
 
-    Each chart's headline is its mean over the whole period. While there are only a few minutes of data, the
-    first two headlines may be totals.
+    The number above each chart is the mean over the whole period. If a mean of attempts or failures would
+    exceed every bar, as in the first minutes, those two charts show totals.
     """
     whole = _part(live, live.points, least_s=1.0)
     total = whole.of_kind(kind)
@@ -246,9 +246,9 @@ def _newest_bar(live: LiveHistory, bars: Sequence[Part]) -> Part | None:
 
 
 def _newest(live: LiveHistory) -> Part:
-    """Returns the counts that give the current rates: those of the latest finished interval.
+    """Returns the counts from which the current rates are computed: usually the latest complete point.
 
-    An unfinished interval is used if it is already busier, or if none has finished.
+    An incomplete point is used instead if it already has more ended attempts, or if no point is complete.
     """
     # While a complete point exists, the first seconds of a new point are not extrapolated to a rate. That
     # would mislead, because tasks come in bursts, and daemons of version 0.5 report a minute only after its

@@ -32,7 +32,7 @@ class KindRow:
     """A table row with one kind's statistics for the chosen period."""
 
     kind: str
-    """The kind's name; empty in the row that sums the kinds that daemons do not count separately."""
+    """The kind's name; empty in the row for all remaining kinds, which have no counts of their own."""
     attempts: int
     per_minute: float
     failed_share: float
@@ -50,7 +50,7 @@ class KindRow:
     None without a deployment, or if there are too few attempts before or after it.
     """
     stopped_after: int = 0
-    """If the kind has stopped running since the page's deployment, its attempts before that; otherwise 0."""
+    """The number of attempts before the chosen deployment, if the kind has not run since; otherwise 0."""
 
 
 _COLUMNS: Columns[KindRow] = {

@@ -27,15 +27,16 @@ if TYPE_CHECKING:
 DELETE = "delete-original"
 """The field name of the checkbox that deletes the original task after its copy is enqueued."""
 _OPTION = "option-"
-"""The prefix of the field names for options that the kind normally computes from the arguments.
+"""The prefix of form fields for options that a kind derives from its arguments, such as ``key``.
 
-The console logs a form field named ``key``. The prefix keeps a computed key, which may contain an argument,
-out of the log.
+Such a key may contain an argument, so it must stay out of the log. Without the prefix, the console would log
+the field ``key``.
 """
 _KEPT_KEY = "kept-key"
-"""The name of the hidden field that has the key of a task being copied, unless its kind computes the key.
+"""The name of the form field that carries the original task's key while the task is being copied.
 
-The field's value is only displayed. The copy gets its key from the stored task, not from the form.
+It lets the confirmation page show the key; the copy itself gets the key from Redis. The field is absent if
+the kind derives its key from the arguments.
 """
 _BY_CELERY = "A worker of this queue calls the task's apply_async. Celery then decides its route and retries."
 _EXAMPLES = {"date": "2026-02-28", "datetime": "2026-02-28T09:30:00Z", "time": "09:30", "timedelta": "PT90S"}
@@ -109,9 +110,10 @@ def _original(inspector: Inspector, form: Form) -> TaskDetails:
 
 
 def _kept_key(inspector: Inspector, form: Form, listed: ListedKind) -> str:
-    """Returns the key of the task that is being copied; "" if that task is gone.
+    """Returns the key of the task that is being copied.
 
-    Raises InvalidTask if the task is gone, and the copy would lose its key or might repeat its work.
+    If that task is gone, this raises InvalidTask when the copy would lose its key or might repeat the work.
+    When neither applies, it returns "".
     """
     # A dead letter may be gone because it was rerun and has succeeded, or another operator has replaced it.
     # Its absence is harmless if an earlier submission of this form has enqueued the copy.
@@ -144,7 +146,10 @@ def _required(hint: str) -> str:
 
 
 def _computed(form: Form) -> dict[str, str]:
-    """Returns the values that the user entered for the kind's computed options, keyed by option."""
+    """Returns the user's values for the options that the kind would derive from its arguments.
+
+    The result is keyed by option, such as ``key``.
+    """
     # strip, because a pasted space would make a different key, which escapes the key's pause and limits
     return {
         name.removeprefix(_OPTION): value.strip() for name, value in form.fields if name.startswith(_OPTION)

@@ -73,8 +73,8 @@ async def _latest_records(
 ) -> dict[str, Any]:
     """Searches the history for a kind's latest records, and returns the data for ``records.html``.
 
-    If a quick search of the newest records finds none, a second search starts where the charts last show the
-    kind.
+    If a quick search of the newest records finds none, a second search goes back from the time at which the
+    kind last ran.
     """
     found = await ended.search(sources, {"kind": kind}, "", _RECORDS, _SEARCH_S, queues)
     ran_until = max((point.at + point.seconds for point in live.points if kind in point.kinds), default=None)

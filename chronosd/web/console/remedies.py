@@ -19,7 +19,8 @@ class Button(NamedTuple):
 def buttons_for(queue: str, task_id: str = "", key: str = "", daemon: str = "") -> dict[str, Button]:
     """Returns the buttons for a queue, task and key, or for a daemon, keyed by the equivalent command.
 
-    A page shows a button only in place of exactly that shell command, so both have the same target.
+    A page replaces a shell command in a remedy only if it equals one of these commands. So a button cannot
+    act on another target than the command would.
     """
     if daemon:
         return {

@@ -45,7 +45,7 @@ _LIMIT_S = 2.0
 _THREADS = 4
 
 _BUSY_SHARE = 0.1
-"""The largest fraction of time that may be spent reading a cached value. Slow values are read less often."""
+"""The largest fraction of time spent refreshing a cached value. Slow values refresh less often."""
 
 _EXAMINE_S = 30.0
 _DEAD_LETTERS_S = 5.0

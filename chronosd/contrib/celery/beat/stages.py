@@ -53,7 +53,7 @@ class Stage(NamedTuple):
             return None
 
     def is_shut_out_by(self, leader: Stage) -> bool:
-        """Whether beat's leader is in another deployment, and sends no tasks to one of our ``targets``."""
+        """Whether beat's leader is in another deployment, and lacks at least one of our ``targets``."""
         # While a deployment renames the default queue, either the old or the new daemon serves both names.
         is_same_stage = self.default in (leader.default, *leader.served) or leader.default in self.served
         return not is_same_stage and not set(self.targets).issubset(leader.targets)

@@ -13,7 +13,7 @@ import yaml
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """A value that the file takes from an environment variable."""
+    """A value that the new chronos.yaml takes from an environment variable."""
 
     name: str
     default: str | None
@@ -27,11 +27,11 @@ class Document:
 
     keys: dict[str, Any] = field(default_factory=dict)
     comments: dict[str, str] = field(default_factory=dict)
-    """The comment to write above a key, keyed by the key's name."""
+    """The comment to write above a setting, keyed by the setting's name."""
     steps: list[str] = field(default_factory=list)
     """The instructions that the user must follow before the first start."""
     notes: dict[str, str] = field(default_factory=dict)
-    """Advice on whatever could not be carried over unchanged, keyed by its name, such as a flag."""
+    """Advice on parts of the Celery setup that do not translate exactly, keyed by flag or topic."""
     warnings: list[str] = field(default_factory=list)
     """Warnings about the settings of a Django project that would harm its tasks."""
 

@@ -77,10 +77,12 @@ def _with_joined_parts(lines: Sequence[str]) -> Iterator[str]:
 
 
 def _further_lines(lines: Sequence[str], depth: int) -> list[str]:
-    """Returns the leading lines that continue the value of a key whose indentation is ``depth``.
+    """Returns the lines at the start of ``lines`` that continue the value of a YAML or Dockerfile key.
 
-    With a depth of 0, any key ends the value, because the excerpt's first line may have lost its indentation.
+    ``depth`` is the indentation of that key.
     """
+    # With a depth of 0, any key ends the value: the first line that the user has pasted may have lost its
+    # indentation.
 
     def belongs_to_value(line: str) -> bool:
         key = _ANY_KEY.match(line)

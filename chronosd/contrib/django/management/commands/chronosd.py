@@ -23,8 +23,8 @@ _OF_MANAGE = ("--settings", "--pythonpath")
 class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
     """Replaces this process with ``chronosd``, and passes the arguments on.
 
-    A fresh interpreter is needed because workers are forked. They would not see later edits of the modules
-    that manage.py has imported.
+    Without a fresh interpreter, forked workers would inherit the modules that manage.py has imported, and
+    miss later edits to them.
     """
 
     help = "Runs a chronosd command, such as `run`, `check` or `top`, for this project."
