@@ -219,9 +219,10 @@ def _compare_fields(
 
 
 def _supplied_fields(sent: Any) -> set[str]:
-    """Returns the names of the fields of a model or dataclass that the caller has not set.
+    """Returns the names of the fields that a model or dataclass has filled in itself.
 
-    For a dataclass, these have ``init=False``. For a model, they equal their default or have ``exclude``.
+    A dataclass's field counts if it has ``init=False``. A model's field counts if the caller has not set it,
+    and it equals its default or has ``exclude``.
     """
     if not is_model(sent):
         return {field.name for field in dataclasses.fields(sent) if not field.init}

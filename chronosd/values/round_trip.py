@@ -91,12 +91,11 @@ def encode_exactly(
     Unlike :func:`encode_as`, it rejects conversions such as ``"5"`` to an ``int``, and models that change
     when they are validated again. Where no type is declared, it accepts only JSON values.
 
-    Two changes are allowed: one made by the application's own serializer, and the loss of a field, which
-    causes a warning.
+    It allows changes by the application's own serializers. A lost field causes only a warning.
 
     Args:
-        is_default: the value is a parameter's default. Neither change is then allowed, nor is a lazy string
-            of Django, since the caller can omit the argument instead.
+        is_default: the value is a parameter's default. Serializers' changes, lost fields and Django's lazy
+            strings are then rejected too, since the caller can omit the argument instead.
     """
     check_size(value, name, max_bytes)
     if is_default and any(is_lazy_text(part) for _, part in walk(value, name)):

@@ -160,7 +160,7 @@ def _offer_replacements(worker: WorkerState, batches: Sequence[Batch]) -> None:
 def _had_own_core(worker: WorkerState, batch: Batch) -> bool:
     """Whether the ended tasks in ``batch`` were CPU-bound, and seem to have had the core to themselves.
 
-    Their queue has ``max_in_flight``, and another worker would not run its tasks any faster.
+    If so, another worker would be no faster. ``batch`` belongs to a queue with ``max_in_flight``.
     """
     return worker.spreader.have_computed(_runs_of(worker, batch)) and not worker.computing_tasks
 

@@ -123,10 +123,10 @@ class MemoryGauge:
         return Use(private, private + unseen)
 
     def counted_by_siblings(self) -> int:
-        """Returns the bytes of this worker's memory that its siblings count too, such as preloaded code.
+        """Returns the siblings' part of the memory that this worker shares with them, in bytes.
 
-        Subtract them when adding up all workers. That sum is needed only if a cgroup's usage file is
-        unreadable, so the result is otherwise 0.
+        Subtract it when adding up all workers, so that shared pages such as preloaded code count only once.
+        That sum is needed only if a cgroup's usage file is unreadable, so the result is otherwise 0.
         """
         if self._proc is not None:
             self._refresh(self._proc)

@@ -64,13 +64,13 @@ Such tasks may be smaller than estimated, and lower estimates let more of them s
 _LEFTOVER_S = 10.0
 """The half-life of a kind's leftover, which is the memory that its ended tasks have not freed.
 
-The leftover decays only if the allocator regularly returns free blocks to the system. Memory that survives
-this is probably a cache, and not part of each task's size.
+The leftover decays only if the allocator regularly returns free blocks to the system. Memory that still stays
+allocated is probably a cache, and not part of each task's size.
 """
 _AFTER_KILL_S = 60.0
-"""An out-of-memory kill raises a kind's memory estimates; they may decay again after this long.
+"""The usual upper limit on how long an out-of-memory kill keeps a kind's estimates from decaying.
 
-They may decay sooner if the killed tasks were short, and later for a kind with long tasks or repeated kills.
+The limit is higher for a kind with long tasks or repeated kills.
 """
 
 
@@ -213,7 +213,7 @@ class MemoryNeed:
 
         Args:
             released: the freed bytes attributed to this kind. The caller has subtracted them from ``held``.
-            of_others: the freed bytes attributed to other kinds, which these tasks probably held too.
+            of_others: the bytes attributed to other kinds, although these tasks have probably freed them.
         """
         released_earlier = min(self.most_held - self.held, self.share)
         average = (self.held + released) / self.running

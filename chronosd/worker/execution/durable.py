@@ -60,8 +60,7 @@ def prepare_retry_if_overdue(run: Run, now_ns: int) -> None:
 
     Errors that the handler has already handled stay stored.
     """
-    # This cannot wait for the attempt's end, which never comes if the thread is stuck and its worker is
-    # killed.
+    # This cannot wait for the attempt's end: a stuck thread never returns, and its worker is killed.
     if run.opened is not None and now_ns - run.started_ns > run.handler.timeout * 1e9:
         steps, run.opened = run.opened(), None
         if steps is not None:

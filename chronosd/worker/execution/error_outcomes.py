@@ -59,8 +59,8 @@ def outcome_of_error(run: Run, task: Task[Any], error: BaseException) -> Outcome
 def outcome_before_steps(run: Run) -> Outcome:
     """Returns the outcome of a run that is cancelled before it reaches a step.
 
-    The task ends as cancelled, unless an earlier attempt has noted a clean-up. The task then runs again to
-    clean up.
+    If an earlier attempt has noted a clean-up, the task runs again to clean up. Otherwise it ends as
+    cancelled.
     """
     return CLEANS_UP if has_clean_up(run.stored or {}) else CANCELLED
 

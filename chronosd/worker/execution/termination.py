@@ -62,10 +62,10 @@ def watch(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def explains(error: BaseException, *, may_retry: bool) -> bool:
-    """Whether a handler's failure is probably due to a SIGTERM that was sent to all processes.
+    """Whether a handler's failure may be due to a SIGTERM that was sent to all processes.
 
-    The worker must have received the signal, and have started a subprocess that it could kill. In a thread,
-    this call may wait briefly for the signal. An async caller must await `expect_signal` first.
+    The worker must have received the signal, and have started a subprocess, which the signal may have killed.
+    In a thread, this call may wait briefly for the signal. An async caller must await `expect_signal` first.
 
     Args:
         may_retry: whether the task's options allow a retry. If not, ``error`` must also show that a

@@ -57,7 +57,7 @@ class QueueControls:
         return (limit is not None and limit.interval_us > 0) or queue in self.key_limited
 
     def defer_yield(self, queue: int, now: float) -> None:
-        """Postpones the worker's next release of a ``max_in_flight`` slot to other workers, by `YIELD_S`."""
+        """Makes the worker wait `YIELD_S` from ``now`` before it next gives up a ``max_in_flight`` slot."""
         self._yield_at[queue] = now + YIELD_S
 
     def refill(self, queue: int, max_in_flight: int, *, ended: int, left: int, now: float) -> int:
