@@ -28,8 +28,8 @@ class TemporaryServer:
 
     Args:
         application_urls: returns the URLs of the application's real server.
-        redirects_urls: also redirect a client that was given the real server's URL as an argument. By
-            default, such a client keeps its URL unless the test already uses the temporary server.
+        redirects_urls: also redirect a client that was given the real server's URL as an argument. If
+            False, such a client keeps its URL unless the test already uses the temporary server.
     """
 
     current: ClassVar[TemporaryServer | None] = None

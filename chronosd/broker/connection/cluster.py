@@ -359,7 +359,7 @@ class Nodes:
     ) -> Routing[list[Any]]:
         """Sends commands to their nodes, and returns the results.
 
-        With ``resend``, a command is sent again until ``wait_until`` if its node is unresponsive.
+        With ``resend``, commands for an unresponsive node are retried until ``wait_until``, if that is safe.
         """
         # The read of the slot map is retried even without `resend`.
         yield from self.read_slots(wait_until)

@@ -103,7 +103,7 @@ class Start(NamedTuple):
 
     mark: Mark | Stop
     detail: str
-    """Details on how an earlier run was stopped; otherwise empty.
+    """How an earlier run was stopped; empty unless that run has timed out or exited.
 
     After a timeout, this is the time limit in seconds. After an exit, it is the exception, such as
     SystemExit.
@@ -144,8 +144,8 @@ def claim_end(queue: QueueKeys, task_id: str, entry: bytes) -> Command[bool]:
 def pass_to_reporter(queue: QueueKeys, task: StoppedTask, reporter: str) -> Command[str]:
     """Records why a task was stopped, and passes its entry to the consumer ``reporter``, if one is given.
 
-    The result is the task's id, even if the call is repeated. It is empty, and nothing changes, if a third
-    consumer owns the entry or the run has not set the start mark.
+    The result is the task's id, even if ``reporter`` already has the entry. It is empty, and nothing changes,
+    if a third consumer owns the entry or the run has not set the start mark.
     """
     mark = f"{task.stop} {task.detail}".rstrip()
     args = [GROUP, queue.task_prefix, task.entry, task.consumer, reporter, mark, task.stack]

@@ -38,7 +38,7 @@ class Waiting(NamedTuple):
 
 
 def list_waiting(queue: QueueKeys, state: State, cursor: str, now: float) -> Command[Waiting]:
-    """Lists a page of the tasks in ``state`` that have yet to run, and may be members of groups.
+    """Lists a page of the waiting tasks in ``state`` that may be members of groups.
 
     Pass the ids to `hold_groups`, which keeps their groups from expiring. Pending tasks are listed only once
     they have waited for a day.

@@ -92,9 +92,9 @@ class CleanUp:
         self._has_begun = "at" in cancelled
         """Whether this attempt or an earlier one has begun a step or wait of the clean-up."""
         self._around = set(asleep.get("around", ()))
-        """The names of the steps whose functions were running when the task slept or was interrupted.
+        """The names of the steps that enclosed the nested calls at which the task slept or was interrupted.
 
-        A later attempt must run these functions again, to get back to the steps or waits nested in them.
+        A later attempt must run these steps' functions again, to get back to the nested calls.
         """
         # Version 0.5 may have continued the task without updating the note.
         is_stale = "results" in asleep and asleep["results"] < self._count_results()
@@ -353,10 +353,7 @@ class CleanUp:
 
     @property
     def was_skipped(self) -> bool:
-        """Whether a cancelled task's replay has ended before any step or wait raised the cancellation.
-
-        The handler has then missed its clean-up.
-        """
+        """Whether a cancelled task's replay has ended without getting the cancellation or cleaning up."""
         return not (self.is_in_place or self._cancelled_calls or self._has_skipped_wait)
 
     def sleep_note(self, timer: str, around: Iterable[str]) -> dict[str, bytes]:

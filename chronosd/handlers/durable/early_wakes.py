@@ -31,7 +31,7 @@ _FIELD: Final = note_field("sleep")
 
 
 class EarlyWakes:
-    """Shortens a task's sleep if the sleep has cut off another branch or thread of the handler.
+    """Shortens a task's sleep if the sleep may have cut off another branch or thread of the handler.
 
     That branch or thread then gets another chance soon, and not only when the wait is over.
 

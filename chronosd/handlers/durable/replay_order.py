@@ -94,10 +94,9 @@ class Turn:
         self.number = 0
         """The turn of the call's outcome, counted from 1; 0 if the call has no turn."""
         self.gather: object | None = None
-        """The ``asyncio.gather`` that directly receives the result; None if the step or wait has failed.
+        """The ``asyncio.gather`` that directly receives the result; None if there is none or the call failed.
 
-        Results for the same ``gather`` need no pause between them. The value is also None without a
-        ``gather``.
+        Results for the same ``gather`` need no pause between them.
         """
         self.future: asyncio.Future[None] | None = None
         """The future on which the call waits for its turn; None if it has not had to wait."""
@@ -215,7 +214,7 @@ class ReplayOrder:
     def number(self, turn: Turn) -> int:
         """Assigns the next turn number to a step or wait that has none yet, and returns its number.
 
-        Returns 0 if the call needs no turn, because no other step or wait has run at the same time.
+        Returns 0 if the call needs no turn, as in a handler that calls its steps one after another.
         """
         if not turn.number and self._is_concurrent(turn):
             turn.number = self._last = self._last + 1

@@ -58,9 +58,10 @@ More errors then fit.
 
 _WARNED: Final = note_field("warned")
 _ACTED_ON: Final = b'{"acted":true}\n'
-"""The value that replaces a step's stored error if the handler has reacted to it, as with a refund.
+"""The value that erases a step's error for the retry, if the handler seems to have reacted to the error.
 
-The retry calls the step again, as for `FORGOTTEN`, but also logs a warning.
+An example of a reaction is a refund. The retry calls the step again, as for `FORGOTTEN`, but also logs a
+warning.
 """
 
 _MAX_LINKS: Final = 5000
@@ -276,14 +277,14 @@ class StepErrors:
     ) -> bytes | None:
         """Records the error that a step has raised, and returns the JSON to store for it.
 
-        Returns None if the task has too many errors, or if the call's earlier error is to stay stored.
+        Returns None if the task has too many errors, or if the step was called again because its stored error
+        could not be replayed. That earlier error then stays stored.
 
         Args:
             call_site: the lines of code that call the step.
             turn: the error's turn; 0 if the step was not concurrent.
             called: the `fingerprint` of the step's function and arguments.
         """
-        # If this call was repeated because its stored error could not be replayed, that error stays.
         self._note(call.field, call, "error", call_site)
         self._latest = error, call
         if call.field in self._repeated:
@@ -444,10 +445,9 @@ class StepErrors:
         return {raised.field.partition(" ")[2] for raised in origins}
 
     def repeats_acted_on(self, error: BaseException, forgotten: Mapping[str, bytes]) -> bool:
-        """Whether a retry would repeat a failed step after the handler has reacted to the failure.
+        """Whether a retry would repeat a failed step after the handler seems to have reacted to the failure.
 
-        A reaction is another step or child that began after the failure, such as a refund in an ``except``
-        block.
+        A typical reaction is a step or child in the ``except`` block, such as a refund.
 
         Args:
             error: the exception that has ended this attempt.

@@ -422,8 +422,8 @@ class Suspension:
     def shorten(self) -> dict[str, bytes]:
         """Finalizes the sleep in `outcome`, if the attempt has ended with one. Call this after `close`.
 
-        If the sleep has cut off another branch or thread, it is shortened, so that this work soon resumes.
-        Returns the hash fields that the caller must store.
+        If the sleep may have cut off another branch or thread, it is shortened, so that this work soon
+        resumes. Returns the hash fields that the caller must store.
         """
         if not isinstance(self.outcome, Sleeping):
             return {}
