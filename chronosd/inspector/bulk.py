@@ -113,8 +113,8 @@ class Count:
     is_exact: bool = True
     """Whether the bulk action changes only the counted tasks.
 
-    False if the count has reached ``most_ids`` or ``within_s``. The action may then change further tasks that
-    were enqueued before the count.
+    It can be False if the count has reached ``most_ids`` or ``within_s``. The action may then change further
+    tasks, but none that was enqueued after the count.
     """
     in_workflows: int = 0
     """How many of the tasks belong to a chain or group that waits for them.

@@ -179,7 +179,8 @@ def deployments(points: Sequence[HistoryPoint]) -> list[Deployment]:
 def choose(offered: Sequence[Deployment], at: int) -> Deployment | None:
     """Returns the deployment to show: the one that was under way at the instant ``at``.
 
-    The fallback is the latest deployment with enough attempts for a comparison, or else simply the latest.
+    The fallback is the latest deployment with a kind that can be compared or has stopped running, or else
+    simply the latest.
     """
     named = next(
         (deployment for deployment in offered if deployment.began_at <= at < deployment.ended_at), None

@@ -372,7 +372,7 @@ class Cause:
 
 
 def causes_of(reasons: Iterable[Reason]) -> list[Cause]:
-    """Merges reasons with similar errors across kinds and queues, the largest group first."""
+    """Groups reasons with similar errors across kinds and queues; the most frequent cause comes first."""
     groups = by_cause(
         (reason.pattern, reason) for reason in sorted(reasons, key=lambda reason: -reason.count)
     )
@@ -515,7 +515,7 @@ def is_failing(task: ListedTask) -> bool:
 
 
 def has_reason(task: ListedTask, name: str) -> bool:
-    """Whether a task's error matches ``name``, a group's name as ``chronosd task errors`` prints it."""
+    """Whether a task's error matches the reason or cause that ``chronosd task errors`` calls ``name``."""
     return not task.is_sleeping and pattern_of(task).has_name(name, task.kind)
 
 

@@ -95,8 +95,7 @@ class Timeline:
 def read_steps(queue: QueueKeys, task_id: str) -> Command[dict[str, bytes]]:
     """Reads the hash fields of a task's steps and waits, and the note that records their order.
 
-    The steps' return values are not read. Only their last bytes are returned, which encode the type of the
-    step.
+    Each step's result is cut to its last bytes, which encode the type of the step.
     """
     return call("read_steps", (queue.task(task_id),), [JOURNAL_NOTE], by_name)
 

@@ -171,7 +171,7 @@ def _as_loop_of_asgiref(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
 
     Django's async queries can then run in the test's thread.
     """
-    # They do so only if their coroutine was started through asgiref's `async_to_sync`.
+    # Those queries run in the test's thread only if `async_to_sync` has started their coroutine.
     asgiref = sys.modules.get("asgiref.sync")
     of_thread = {} if asgiref is None else vars(asgiref.SyncToAsync.threadlocal)
     before = dict(of_thread)

@@ -48,8 +48,8 @@ def check_tables(
 ) -> list[Warning]:
     """A Django system check that warns of a missing outbox table.
 
-    It warns only of the default database, and of other databases that Django has migrated. It skips a
-    database that a router excludes or that does not answer, and does nothing during ``manage.py migrate``.
+    It checks the default database, and each other database that Django has migrated and no router excludes.
+    It skips a database that does not answer, and does nothing during ``manage.py migrate``.
     """
     # This is not registered as a database check, because `manage.py check` skips those without `--database`.
     # It must run, because a missing table in the default database fails every transaction that enqueues a
