@@ -46,7 +46,7 @@ PAUSE_S = 1.0
 """The minimum time before a busy worker again leaves a freed ``max_in_flight`` slot to other workers."""
 
 _PAUSE_FACTOR = 15
-"""After leaving a slot to others for t seconds, a worker does not do so again for this many times t.
+"""The factor by which a busy worker's pause exceeds the time for which it last left a slot to others.
 
 A slot that no other worker takes is thus idle for at most a sixteenth of the time. The factor does not apply
 while a sibling has fewer tasks.
