@@ -24,7 +24,7 @@ from chronosd.broker.tasks.read import Raw, read_if_long
 from chronosd.broker.tasks.workflow import Afterwards
 from chronosd.broker.workflows.decisions import with_decisions
 from chronosd.client.options import TaskId
-from chronosd.client.results import id_and_queue_of
+from chronosd.client.status import id_and_queue_of
 from chronosd.errors import DuplicateTask, TaskActive, TaskNotFound
 from chronosd.inspector.search import Matching, Snapshot, digest, end_of_stream, entry_numbers, read_digests
 from chronosd.task import WAITING_SETS, State, state_named

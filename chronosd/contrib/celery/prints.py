@@ -13,8 +13,8 @@ from typing import Any, TextIO
 from celery import Celery, signals
 from celery.utils.log import LoggingProxy
 
-from chronosd import log
 from chronosd.contrib.celery.log_handler import is_applications
+from chronosd.log.bridge import handlers_of, own_handlers
 
 _LOGGER = "celery.redirected"
 
@@ -30,7 +30,7 @@ def redirect(app: Celery) -> None:
     is_expected = (
         signals.after_setup_logger.has_listeners()
         or signals.after_setup_task_logger.has_listeners()
-        or any(map(is_applications, [*logging.getLogger(_LOGGER).handlers, *log.own_handlers()]))
+        or any(map(is_applications, [*logging.getLogger(_LOGGER).handlers, *own_handlers()]))
     )
     if is_expected and not isinstance(sys.stdout, LoggingProxy):
         level = app.conf.worker_redirect_stdouts_level
@@ -51,10 +51,9 @@ class _Redirected(LoggingProxy):  # type: ignore[misc]
 
     @property
     def is_logged(self) -> bool:
-        """Whether written text becomes a log record. `chronosd.log.StdlibHandler` also reads this."""
+        """Whether written text becomes a log record. `chronosd.log.bridge.StdlibHandler` also reads this."""
         return bool(self.logger.isEnabledFor(self.loglevel)) and any(
-            handler.level <= self.loglevel and is_applications(handler)
-            for handler in log.handlers_of(_LOGGER)
+            handler.level <= self.loglevel and is_applications(handler) for handler in handlers_of(_LOGGER)
         )
 
     def write(self, text: str) -> int:

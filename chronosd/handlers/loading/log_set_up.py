@@ -14,7 +14,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from chronosd import log
+from chronosd.log.bridge import StdlibHandler, allow_basic_config, handlers_of, own_handlers
 
 _REMOVAL = re.compile(
     r"\.handlers\.clear\(\)$|\.handlers(\[:\])? = \[\]$|\.removeHandler\(.*\)$|\.close\(\)$"
@@ -73,14 +73,14 @@ class HandlerTests:
 
 
 def _reaches_only_our_log(logger: logging.Logger) -> bool:
-    handlers = {*logger.handlers, *log.handlers_of(logger.name)}
-    return bool(handlers) and handlers.issubset(log.own_handlers())
+    handlers = {*logger.handlers, *handlers_of(logger.name)}
+    return bool(handlers) and handlers.issubset(own_handlers())
 
 
 def _has_replaced_our_log(logger: logging.Logger) -> bool:
     """Whether the application has replaced the daemon's logging handlers with its own, for this logger."""
-    handlers = set(log.handlers_of(logger.name))
-    return bool(handlers) and handlers.isdisjoint(log.own_handlers())
+    handlers = set(handlers_of(logger.name))
+    return bool(handlers) and handlers.isdisjoint(own_handlers())
 
 
 def _only_removes(file: str, line: int) -> bool:
@@ -106,14 +106,14 @@ def _remedy(logger: logging.Logger) -> str:
     return "set the logger's `propagate` to False before the test"
 
 
-class _StandIn(log.StdlibHandler):
+class _StandIn(StdlibHandler):
     """A substitute for the daemon's logging handler during ``chronosd check``.
 
     It prints only the records that Python prints in a process without handlers.
     """
 
     def handle(self, record: logging.LogRecord) -> bool:
-        is_alone = list(log.handlers_of(record.name)) == [self]
+        is_alone = list(handlers_of(record.name)) == [self]
         return bool(is_alone and logging.lastResort and logging.lastResort.handle(record))
 
 
@@ -125,4 +125,4 @@ def imitate_worker() -> None:
     handler = _StandIn(2)
     handler.setLevel(logging.WARNING)
     logging.getLogger().addHandler(handler)
-    log.allow_basic_config()
+    allow_basic_config()

@@ -26,11 +26,12 @@ from types import FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
-from chronosd import log
 from chronosd.broker.tasks.task_log import MAX_LINE, MAX_LINES, LogLine, encode_log
 from chronosd.config.passwords import mask
 from chronosd.handlers.frames import clean
 from chronosd.handlers.outcome import describe
+from chronosd.log.bridge import line_hooks, structlog_hooks
+from chronosd.log.formats import exception_of, safe_repr
 from chronosd.task import running_task
 from chronosd.wording import shortened
 from chronosd.worker.execution.run import HeldLine, Run
@@ -145,15 +146,15 @@ def _event_text(event: Mapping[str, Any], *, with_objects: bool) -> str:
     ``extra`` objects have been formatted once, and a second ``repr`` could repeat a database query.
     """
     message = event.get("event", "")
-    text = str(message) if isinstance(message, str) else log.safe_repr(message)  # as the log shows it
+    text = str(message) if isinstance(message, str) else safe_repr(message)  # as the log shows it
     for name, value in event.items():
         if name in _NOT_FIELDS:
             continue
         if type(value) in _SCALARS:
             text += f" {name}={value!r}"
         elif with_objects:
-            text += f" {name}={log.safe_repr(value)}"
-    if (exc_info := event.get("exc_info")) and (error := log.exception_of(exc_info)) is not None:
+            text += f" {name}={safe_repr(value)}"
+    if (exc_info := event.get("exc_info")) and (error := exception_of(exc_info)) is not None:
         text += f"\n{describe(error)}"
     return text
 
@@ -166,8 +167,8 @@ def watch_logging() -> None:
     """Installs the hooks that collect what each attempt writes to chronosd's log or through ``logging``."""
     _before_emit(logging.StreamHandler, _tapped)
     _before_emit(BufferingHandler, _note_buffered)
-    log.line_hooks.append(_add_event)
-    log.structlog_hooks.append(watch_structlog)
+    line_hooks.append(_add_event)
+    structlog_hooks.append(watch_structlog)
 
 
 def _before_emit(handler_class: Any, prepare: Callable[[Any, logging.LogRecord], Any]) -> None:

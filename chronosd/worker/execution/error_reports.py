@@ -12,9 +12,9 @@ from collections.abc import Iterable, Mapping
 from contextvars import ContextVar
 from typing import Any
 
-from chronosd import log
 from chronosd.config.schema import Config
 from chronosd.handlers.outcome import CANCELLED, Failed, Outcome, Postponed, Rejected
+from chronosd.log.bridge import REPORTS
 from chronosd.worker.execution import sentry
 from chronosd.worker.execution.run import Cancelled, Run, facts_of
 
@@ -87,5 +87,5 @@ def report(error: BaseException | None, template: str, /, *args: object, **extra
     with contextlib.suppress(BaseException):
         if not is_logged.get():
             # Not looked up at import, because dictConfig disables the loggers that already exist.
-            logging.getLogger(log.REPORTS).error(template, *args, exc_info=error, extra=extra)
+            logging.getLogger(REPORTS).error(template, *args, exc_info=error, extra=extra)
         sentry.capture(error, template, args)

@@ -322,7 +322,7 @@ HARMLESS = {
     # only detects recursion in a repr
     "asyncio.base_futures.get_ident",
     # writing a log line and forking must not yield
-    "chronosd.log._sink",
+    "chronosd.log.output._sink",
     "chronosd.log.sink._poll",
     "chronosd.worker.execution.forks._forking",
     # a green worker does not use these

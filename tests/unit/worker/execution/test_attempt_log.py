@@ -12,8 +12,8 @@ import loguru
 import pytest
 import structlog
 
-from chronosd import log
 from chronosd.broker.tasks.task_log import read_log
+from chronosd.log.bridge import line_hooks
 from chronosd.task import running_task
 from chronosd.worker.execution.attempt_log import stored_log, watch_logging
 
@@ -86,7 +86,7 @@ def test_a_stream_whose_write_was_replaced_may_redact(file):
 def test_an_object_as_the_event_has_the_text_of_the_daemon_s_log(file):
     card = type("Card", (), {"__str__": lambda _: "4242", "__repr__": lambda _: "Card(****)"})()
     with attempt() as texts:
-        for hook in log.line_hooks:
+        for hook in line_hooks:
             hook("info", {"event": card}, None)
     assert texts == ["Card(****)"]
 

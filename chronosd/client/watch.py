@@ -1,0 +1,81 @@
+"""Follows a task's state and progress.
+
+The interval between polls grows to one second, because a handler's reports are not stored more often.
+"""
+
+from __future__ import annotations
+
+from time import monotonic
+from typing import Any
+
+from chronosd.broker.commands import Attempt, Attempts, Command, redis_command, text
+from chronosd.broker.keys import Field, Namespace, QueueKeys
+from chronosd.broker.tasks.enqueue import STATES
+from chronosd.broker.tasks.steps import Progress
+from chronosd.client.polling import Pace, Poller
+from chronosd.client.results import not_found
+from chronosd.client.status import Lookup, WorkflowId, find_task, queues_named, target_of
+from chronosd.client.workflows.results import DerivedStatus
+from chronosd.task import FINAL_SETS, State
+
+_PROGRESS_PAUSES_S = (0.05, 1.0)
+"""The shortest and the longest pause between the polls of `Watch`."""
+
+
+class Watch:
+    """Polls a task for each change of its state and progress.
+
+    Args:
+        timeout_s: how long one poll may take.
+    """
+
+    def __init__(self, namespace: Namespace, task: WorkflowId, queue: str | None, timeout_s: float) -> None:
+        self._namespace = namespace
+        self._task = task
+        self._task_id, self._queue = target_of(task, queue)
+        self._timeout_s = timeout_s
+        self._keys: list[QueueKeys] = []
+        self._lookup: Lookup | None = None
+        self._seen: tuple[State | None, Progress] | None = None
+        self._pace = Pace(monotonic(), *_PROGRESS_PAUSES_S)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the last reported change was the task's end."""
+        return self._seen is not None and (self._seen[0] is None or self._seen[0] in FINAL_SETS)
+
+    def next_change(self) -> Attempts[tuple[State | None, Progress]]:
+        """Waits until the task's state or progress changes, and returns both. The first call does not wait.
+
+        Raises TaskNotFound, if there never was such a task, and BrokerError.
+        """
+        while True:
+            found = yield from self._poll()
+            if found != self._seen:
+                self._seen = found
+                return found
+            yield Attempt((), 0.0, pause_s=self._pace.pause_s(1, monotonic()))
+
+    def _poll(self) -> Attempts[tuple[State | None, Progress]]:
+        poller = Poller(monotonic() + self._timeout_s)
+        if self._lookup is None:
+            self._keys = yield from queues_named(self._namespace, self._queue, poller)
+            self._lookup = Lookup(self._namespace, self._task, self._keys)
+        found = yield from self._lookup.in_workflow(_read_progress, poller)
+        if isinstance(found, DerivedStatus):
+            return found.state, self._seen[1] if self._seen and found.progress.at is None else found.progress
+        found = found or (yield from find_task(self._keys, self._task_id, _read_progress, poller))
+        if found is not None:
+            self._keys = [found[0]]
+            return found[1]
+        if self._seen is None:
+            raise not_found(self._task, self._queue, was_there=False)
+        return None, self._seen[1]
+
+
+def _read_progress(queue: QueueKeys, task_id: str) -> Command[tuple[State, Progress] | None]:
+    def parse(reply: Any) -> tuple[State, Progress] | None:
+        state = STATES.get(text(reply[0]))
+        return None if state is None else (state, Progress.of(reply[1]))
+
+    return redis_command("HMGET", queue.task(task_id), Field.STATE, Field.PROGRESS, parse=parse)

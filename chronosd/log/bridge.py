@@ -1,0 +1,276 @@
+"""Connects the log to the standard library's ``logging`` and to structlog.
+
+In a daemon, their records become lines of this log. In an in-process worker, `forward` passes chronosd's
+events to ``logging`` instead.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from collections.abc import Callable, Container, Iterator
+from contextlib import suppress
+from functools import lru_cache, wraps
+from importlib.abc import MetaPathFinder
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+from chronosd.config.passwords import mask
+from chronosd.log import output
+from chronosd.log.formats import EventDict, masked, safe_repr, shortened
+from chronosd.task import running_task
+
+LEVELS = {
+    "debug": logging.DEBUG,
+    "info": logging.INFO,
+    "warning": logging.WARNING,
+    "error": logging.ERROR,
+    "critical": logging.CRITICAL,
+}
+
+REPORTS = "chronosd.errors"
+"""The name of the logger that passes errors to the application's logging handlers.
+
+`StdlibHandler` ignores its records, because chronosd logs those errors separately.
+"""
+
+structlog_hooks: list[Callable[[], None]] = []
+"""Functions to call when the application has imported structlog, in a process that has called `install`."""
+
+line_hooks: list[Callable[[str, EventDict, logging.LogRecord | None], None]] = []
+"""Functions to call for each line from ``logging`` or structlog, with its level, event and record, if any."""
+
+# The attributes that every LogRecord has. Any other attribute comes from `extra`.
+_RECORD_FIELDS = frozenset(logging.makeLogRecord({}).__dict__) | {"message", "asctime", "taskName"}
+
+_root_threshold = _structlog_threshold = logging.INFO
+
+
+def install(fd: int, threshold: int) -> None:
+    """Directs the records of ``logging`` and the events of structlog to this log, from ``threshold`` up."""
+    global _structlog_threshold
+    _structlog_threshold = threshold
+    root = logging.getLogger()
+    for handler in own_handlers():
+        root.removeHandler(handler)
+    root.addHandler(StdlibHandler(fd))
+    set_root_threshold(threshold)
+    logging.captureWarnings(True)
+    _configure_structlog()
+
+
+def set_root_threshold(threshold: int) -> None:
+    """Sets the root logger's level, and remembers it for `root_threshold`."""
+    global _root_threshold
+    _root_threshold = threshold
+    logging.getLogger().setLevel(threshold)
+
+
+def root_threshold() -> int:
+    """Returns the root logger's configured level, even if the application has changed the level since."""
+    return _root_threshold
+
+
+def own_handlers() -> list[logging.Handler]:
+    """Returns the root logger's handlers that write to this log; empty if the application removed them."""
+    return [handler for handler in logging.getLogger().handlers if isinstance(handler, StdlibHandler)]
+
+
+def handlers_of(logger_name: str) -> Iterator[logging.Handler]:
+    """Yields the handlers that a record of this logger reaches, in order."""
+    logger: logging.Logger | None = logging.getLogger(logger_name)
+    while logger is not None:
+        yield from logger.handlers
+        logger = logger.parent if logger.propagate else None
+
+
+def allow_basic_config() -> None:
+    """Patches ``logging.basicConfig`` so that it can still add a file or handlers.
+
+    Otherwise it would do nothing, because the root logger already has this log's handler.
+    """
+    original = logging.basicConfig
+
+    @wraps(original)
+    def basic_config(**options: Any) -> None:
+        adds = (options.get("filename") or options.get("handlers")) and not options.get("force")
+        root, hidden = logging.getLogger(), own_handlers() if adds else []
+        for handler in hidden:
+            root.removeHandler(handler)
+        try:
+            original(**options)
+        finally:
+            for handler in hidden:
+                root.addHandler(handler)
+
+    logging.basicConfig = basic_config
+
+
+def _configure_structlog() -> None:
+    """Directs structlog's events to this log, until the application configures structlog itself.
+
+    If structlog has not been imported yet, this is postponed until its import.
+    """
+    structlog: Any = sys.modules.get("structlog")
+    if structlog is None:
+        if _structlog_import not in sys.meta_path:
+            sys.meta_path.insert(0, _structlog_import)
+        return
+
+    def write(_logger: Any, level: str, event: EventDict) -> Any:
+        for hook in line_hooks:
+            hook(level, event, None)
+        output.write(level, event)
+        raise structlog.DropEvent
+
+    printer = structlog.PrintLogger()  # for an application that replaces only the processors
+    structlog.configure(
+        processors=[structlog.contextvars.merge_contextvars, write],
+        wrapper_class=structlog.make_filtering_bound_logger(_structlog_threshold),
+        logger_factory=lambda *_: printer,
+        cache_logger_on_first_use=False,
+    )
+    # These are only defaults: `configure_once` and a test of `is_configured` must still let the application
+    # install its processors, which may mask secrets. structlog has no public way to set defaults.
+    with suppress(AttributeError):
+        structlog._config._CONFIG.is_configured = False
+    for hook in structlog_hooks:
+        hook()
+
+
+class _StructlogImport(MetaPathFinder):
+    """Configures structlog when a handler's module imports it.
+
+    Not earlier, since the import takes a fifth of a worker's start. Not later, since a logger that the module
+    binds keeps the configuration of that moment.
+    """
+
+    def find_spec(self, fullname: str, path: Any, target: ModuleType | None = None) -> ModuleSpec | None:
+        if fullname != "structlog":
+            return None
+        # This finder stays installed, because the caller may only be checking whether structlog exists.
+        found = (finder.find_spec(fullname, path, target) for finder in sys.meta_path if finder is not self)
+        spec = next(filter(None, found), None)
+        if spec is not None:
+            loader: Any = spec.loader
+            execute = loader.exec_module
+
+            def exec_module(module: ModuleType) -> None:
+                execute(module)
+                _configure_structlog()
+
+            loader.exec_module = exec_module
+        return spec
+
+
+_structlog_import = _StructlogImport()
+
+
+class StdlibHandler(logging.Handler):
+    """A ``logging`` handler that writes records to this log, in the same format as chronosd's own lines."""
+
+    def __init__(self, fd: int) -> None:
+        super().__init__()
+        self._fd = fd
+
+    def handle(self, record: logging.LogRecord) -> bool:
+        """Filters and emits a record without taking the handler's lock, which the sink does not need.
+
+        With the lock, a value whose ``__str__`` hangs would block every other thread that logs.
+        """
+        if record.name == REPORTS or self._is_printed_elsewhere(record):
+            return False
+        if record.levelno < _root_threshold and _is_for_another_log(record):
+            return False
+        passed: object = self.filter(record)  # since Python 3.12 a filter may return another record
+        if passed:
+            self.emit(passed if isinstance(passed, logging.LogRecord) else record)
+        return bool(passed)
+
+    def _is_printed_elsewhere(self, record: logging.LogRecord) -> bool:
+        """Whether a handler of the application writes the record to the same file, pipe or terminal."""
+        for other in handlers_of(record.name):
+            if isinstance(other, StdlibHandler) or not isinstance(other, logging.StreamHandler):
+                continue
+            with suppress(AttributeError, OSError, ValueError):  # its stream has no descriptor
+                # A stream with `is_logged` set turns its text into records, and writes nothing to its
+                # descriptor.
+                writes = record.levelno >= other.level and not getattr(other.stream, "is_logged", False)
+                if writes and os.path.sameopenfile(other.stream.fileno(), self._fd) and other.filter(record):
+                    return True
+        return False
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.write_event(self.event_of(record), record)
+
+    def event_of(self, record: logging.LogRecord, *, omitted: Container[str] = ()) -> dict[str, Any]:
+        """Returns the fields of a record's line, without the ``extra`` attributes that are in ``omitted``."""
+        record.message = _message_of(record)  # as a formatter does
+        event: dict[str, Any] = {"event": record.message, "logger": record.name}
+        if not _RECORD_FIELDS.issuperset(record.__dict__):
+            for name, value in record.__dict__.items():
+                if name not in _RECORD_FIELDS and name not in omitted:
+                    event.setdefault(name, value)
+        if record.exc_info:
+            event["exc_info"] = record.exc_info
+        elif record.exc_text:
+            event["exception"] = record.exc_text
+        return event
+
+    def write_event(self, event: EventDict, record: logging.LogRecord) -> None:
+        """Writes ``event``, the fields that were built from ``record``, as one line of chronosd's log."""
+        for hook in line_hooks:
+            hook(str(record.levelname), event, record)
+        output.write(_level_name(record.levelno), event)
+
+
+def _is_for_another_log(record: logging.LogRecord) -> bool:
+    """Whether a record below the root logger's level is meant only for the application's own log handler.
+
+    That handler may filter out secrets that chronosd's log would reveal, such as the headers that botocore
+    logs.
+    """
+    logger = logging.getLogger(record.name)
+    # Find the logger that sets the record's effective level.
+    while not logger.level and logger.parent is not None:
+        logger = logger.parent
+    # A handler for errors only, such as Django's `mail_admins`, does not count.
+    return any(
+        handler.level < logging.ERROR and not isinstance(handler, StdlibHandler | logging.NullHandler)
+        for handler in logger.handlers
+    )
+
+
+def _message_of(record: logging.LogRecord) -> str:
+    """Formats a record's message with its arguments, or without them if formatting fails."""
+    try:
+        return record.getMessage()
+    except BaseException as exc:  # such as "%d" with a string: no task should fail for a wrong log call
+        template = record.msg if isinstance(record.msg, str) else safe_repr(record.msg)
+        return f"{mask(template):.500} (its arguments do not fit: {type(exc).__name__})"
+
+
+@lru_cache(maxsize=32)
+def _level_name(number: int) -> str:
+    return next((name for name, floor in reversed(LEVELS.items()) if number >= floor), "debug")
+
+
+def forward(logger: logging.Logger, level: int, event: str, fields: dict[str, Any]) -> None:
+    """Passes an event to a standard logger.
+
+    The record's message has the fields as text, and its attribute ``chronosd`` has them as a dict.
+    """
+    if not logger.isEnabledFor(level):
+        return
+    with suppress(Exception):  # handlers and filters are the application's code
+        exc_info = fields.pop("exc_info", None)
+        if (task := running_task.get()) is not None:
+            fields = {"task_id": task.id, "kind": task.kind, **fields}
+        fields = {name: masked(value) for name, value in fields.items() if value is not None}
+        pairs = (
+            f"{name}={shortened(safe_repr(value), 1500)}" for name, value in fields.items() if name != "stack"
+        )
+        text = " ".join([event, *pairs]) + (f"\n{fields['stack']}" if fields.get("stack") else "")
+        logger.log(level, "%s", text, exc_info=exc_info, extra={"chronosd": fields})

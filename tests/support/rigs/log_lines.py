@@ -1,0 +1,12 @@
+"""Reads the lines that a test has logged to a file."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+
+def lines(path: Path) -> list[dict[str, Any]]:
+    """Parses a log in JSON."""
+    return [json.loads(line) for line in path.read_bytes().splitlines()]
