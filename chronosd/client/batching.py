@@ -75,13 +75,13 @@ class Batcher:
         self._unsent: defaultdict[str, list[_Call]] = defaultdict(list)
         """The calls that wait to be sent, keyed by queue on a cluster, and otherwise by the empty string.
 
-        ``_senders`` has the same keys.
+        ``_sending`` has the same keys.
         """
         # the calls that await a reply, oldest first, so that one timer serves all deadlines
         self._open: deque[_Call] = deque()
         self._timer: asyncio.Handle | None = None
         self._answered_at = float("-inf")
-        self._senders: dict[str, asyncio.Task[None]] = {}
+        self._sending: dict[str, asyncio.Task[None]] = {}
         self._lifetime = self._until_the_loop_ends()
 
     async def open(self) -> None:
@@ -90,8 +90,8 @@ class Batcher:
 
     async def aclose(self) -> None:
         """Waits for the calls of `send` that are in progress, and closes the connection."""
-        if self._senders:
-            await asyncio.wait(self._senders.values())
+        if self._sending:
+            await asyncio.wait(self._sending.values())
         await self._lifetime.aclose()
 
     async def send(self, draft: Draft) -> None:
@@ -100,8 +100,8 @@ class Batcher:
         call = _Call(draft, loop.create_future(), loop.time() + self._timeout_s)
         name = draft.queue.name if self._is_cluster else ""
         self._unsent[name].append(call)
-        if name not in self._senders:
-            self._senders[name] = loop.create_task(self._send_all(name))
+        if name not in self._sending:
+            self._sending[name] = loop.create_task(self._send_all(name))
         while calls and calls[0].future.done():
             calls.popleft()
         calls.append(call)
@@ -110,7 +110,7 @@ class Batcher:
         await call.future
 
     def _expire_soon(self) -> None:
-        # After the loop was blocked, replies may have arrived that the sender reads in this iteration.
+        # After the loop was blocked, replies may have arrived that `_send_all` reads in this iteration.
         self._timer = asyncio.get_running_loop().call_soon(self._expire)
 
     def _expire(self) -> None:
@@ -210,7 +210,7 @@ class Batcher:
                 if calls:
                     await self._send_calls(calls)
         finally:
-            del self._senders[name]
+            del self._sending[name]
 
     async def _send_calls(self, calls: Sequence[_Call]) -> None:
         for call in calls:

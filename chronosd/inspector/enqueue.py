@@ -156,7 +156,7 @@ def enqueue_listed(
         if priority := (listed.published.django_options or {}).get("priority"):
             args = {**args, "priority": priority}  # Django's results read it there
         draft = _draft(drafter, kind, args, _options(listed, computed, key), _checked_id(request_id))
-        core.sender.deliver([Batch([draft])])
+        core.dispatcher.deliver([Batch([draft])])
     is_repeat = draft.reply == "sent"
     task = draft.info if is_repeat else accepted(draft)
     # A repeat is logged too: the reply to the first request may have been lost.

@@ -29,7 +29,7 @@ def send_to_wait(inspector: Inspector, task: TaskDetails, signal: str, wait_name
     """
     wait = open_wait(task, signal, wait_name)
     sending = inspector.core.waits.signal_wait(task.id, task.queue, wait, value)
-    if not inspector.core.sender.runner.drive(sending):
+    if not inspector.core.dispatcher.runner.drive(sending):
         raise InvalidTask(
             "the task has woken, or its wait has timed out; it may already have this signal, so see its page"
             " before you try again"

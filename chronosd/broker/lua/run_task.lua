@@ -16,7 +16,7 @@
 --#include unique
 --#include forget_steps
 --#include orphans
---#include skip_timer
+--#include skip_sleep
 --#include workflow_record
 local earlier = earlier_reply()
 if earlier then return earlier end
@@ -67,7 +67,7 @@ local function move(id, sha, msg)
   if from_start then orphan_children(key) end
   if from_start and clean_up then redis.call('HDEL', key, 'cancel') end
   if is_resumed and (cancel or clean_up) then undo_cancellation(key) end
-  if state == RETRY then skip_timer(key) end
+  if state == RETRY then skip_sleep(key) end
   if ended and is_in_child(id) then note_time(key, id, 'rerun') end
   redis.call('HSET', key, 'state', PENDING, 'entry', added)
   if state ~= SCHEDULED then redis.call('HSET', key, 'sid', '') end -- shows that a worker has fetched it

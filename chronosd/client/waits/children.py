@@ -139,7 +139,7 @@ class Children:
                 return [Sleep(name, _SLEEP_S, wait)]
         if reading and reading.facts.is_stopped and not (yield from self._stop_descendants(reading)):
             delay_s = min(self._task.attempt, _MAX_POLL_S)
-            return [Sleep(name + STOPPING, delay_s, Wait(until=time.time() + delay_s, is_timer=True))]
+            return [Sleep(name + STOPPING, delay_s, Wait(until=time.time() + delay_s, is_sleep=True))]
         yield from self._steps.store_wait(name, wait._replace(has_stopped=True))
         return []
 

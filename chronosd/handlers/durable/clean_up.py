@@ -356,17 +356,17 @@ class CleanUp:
         """Whether a cancelled task's replay has ended without getting the cancellation or cleaning up."""
         return not (self.is_in_place or self._cancelled_calls or self._has_skipped_wait)
 
-    def sleep_note(self, timer: str, around: Iterable[str]) -> dict[str, bytes]:
+    def sleep_note(self, sleep: str, around: Iterable[str]) -> dict[str, bytes]:
         """Returns the note to store when a task goes to sleep, which tells whether it has a clean-up.
 
         Args:
-            timer: the name of the ``task.sleep`` that ends the attempt; empty if the task sleeps in a wait
+            sleep: the name of the ``task.sleep`` that ends the attempt; empty if the task sleeps in a wait
                 that is stored as unfinished.
             around: the names of the outer steps that enclose the task's waits.
         """
         if self.is_cancelled:
             return {}
-        at = [timer] if timer else []
+        at = [sleep] if sleep else []
         note = {"cleans_up": self.is_needed, "at": at, "around": sorted(around)}
         note["refused"] = [*self._refused.items()]  # a list, because orjson rejects an enum as a key
         note |= {"named": True} if self.is_named else {}

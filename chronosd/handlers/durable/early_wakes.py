@@ -78,7 +78,7 @@ class EarlyWakes:
             return sleep, {} if kept == self._note else {_FIELD: orjson.dumps(kept) + b"\n"}
         note: dict[str, object] = {"wakes": self._count + 1, "results": len(self._results)}
         # Any wake would end an ordinary `task.sleep`, so a shortened one is stored as an unfinished wait.
-        # lua/parts/skip_timer.lua needs its name.
+        # lua/parts/skip_sleep.lua needs its name.
         if sleep.wait is None:
             note["timer"] = sleep.name
         return replace(sleep, delay_s=delay_s, wait=wait), {_FIELD: orjson.dumps(note) + b"\n"}

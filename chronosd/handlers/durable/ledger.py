@@ -279,7 +279,7 @@ class Ledger:
         if clean_up.stops(call.name, work.branch):
             # Wait for the other branches, so that all get the cancellation together.
             while clean_up.is_due:
-                await self.suspension.park(work, Sleep(call.name, 0.0, Wait(is_timer=True)))
+                await self.suspension.park(work, Sleep(call.name, 0.0, Wait(is_sleep=True)))
             self.suspension.expect_clean_up(work.branch)
             raise asyncio.CancelledError("request")
         self.suspension.begin_clean_up()
@@ -468,14 +468,14 @@ class Ledger:
         """
         self.store_soon(self.suspension.shorten())
         outcome = self.suspension.outcome
-        if isinstance(outcome, Sleeping) and outcome.wait is None:  # the timer is stored as done
+        if isinstance(outcome, Sleeping) and outcome.wait is None:  # the sleep is stored as done
             self.store_soon(self.turn_fields(self.order.unfinished(outcome.name)))
         if isinstance(outcome, Sleeping):
             outcome = replace(outcome, notes={**outcome.notes, **self._journal_fields(outcome)})
         return outcome
 
     def _journal_fields(self, sleep: Sleeping) -> dict[str, bytes]:
-        current = {sleep.name: sleep.wait or Wait(is_timer=True), **sleep.others}
+        current = {sleep.name: sleep.wait or Wait(is_sleep=True), **sleep.others}
         fields = {Field.STEP + name: wait for name, wait in current.items()}
         waits = {field.removeprefix(Field.STEP): wait for field, wait in (fields | self.waits).items()}
         return Journal.of(self._stored_journal).fields_after(self._calls, waits, time.time())

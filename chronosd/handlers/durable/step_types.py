@@ -47,7 +47,7 @@ def _type_of(stored: bytes | Wait) -> StepType | None:
     if isinstance(stored, Wait):
         if stored.is_race:
             return "first"
-        return "sleep" if stored.is_timer else "run" if stored.child else "wait_for"
+        return "sleep" if stored.is_sleep else "run" if stored.child else "wait_for"
     if stored.endswith(RACE_MARK):
         return "first"
     if stored.endswith(CHILD_MARK):

@@ -30,7 +30,7 @@ class Unawaited:
         self.sleeps: dict[str, tuple[Sleep | None, object]] = {}
         """The calls of `chronosd.Task.sleep` that have not been awaited yet, keyed by name.
 
-        Each value is the remaining `Sleep` (None if the timer has expired), and the asyncio task that has
+        Each value is the remaining `Sleep` (None if its time is over), and the asyncio task that has
         made the call.
         """
 

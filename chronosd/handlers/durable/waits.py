@@ -134,7 +134,7 @@ class Waits:
                 f"sleep {name!r}: the task has too many steps; to wait in a loop, raise RetryIn(delay,"
                 " charge=False)"
             )
-        poll = partial(self._timer, name, delay_s)
+        poll = partial(self._poll_sleep, name, delay_s)
         if not ledger.is_async():
             self._wait_sync(call, poll)
         elif not discards_result(caller):
@@ -145,35 +145,35 @@ class Waits:
                 ledger.stop_if_cancelled(call)
             if sleep is not None:
                 ledger.suspension.suspend(sleep)
-            self._end_timer(name, None)
+            self._end_sleep(name, None)
         ledger.note_success(call)
         return _Done()
 
-    def _timer(self, name: str, delay_s: float, turn: Turn | None) -> Calls[None]:
+    def _poll_sleep(self, name: str, delay_s: float, turn: Turn | None) -> Calls[None]:
         if sleep := self._left_to_sleep(name, delay_s):
             raise sleep
         if self._ledger.clean_up.is_unfinished(name, self._ledger.has_result(name)):
             yield from self._end_replay()
-        self._end_timer(name, turn)
+        self._end_sleep(name, turn)
 
-    def _end_timer(self, name: str, turn: Turn | None) -> None:
+    def _end_sleep(self, name: str, turn: Turn | None) -> None:
         ledger, field = self._ledger, Field.STEP + name
         if field not in ledger.fields:
             raw = ledger.fields[field] = sleep_until(ledger.waits[field].until)
             ledger.store_soon({field: raw, **ledger.turn_fields(turn)})
 
     def _left_to_sleep(self, name: str, delay_s: float) -> Sleep | None:
-        """Returns the `Sleep` for a timer's remaining time, or None if the timer has expired.
+        """Returns the `Sleep` for the remaining time, or None if the sleep is over.
 
-        A new timer has not expired, however short it is.
+        A new sleep is not over, however short it is.
         """
         ledger, field, now = self._ledger, Field.STEP + name, time.time()
         if field in ledger.fields:
             return None
-        timer = ledger.waits.get(field)
-        if timer is None:
-            return Sleep(name, delay_s, Wait(until=now + delay_s, is_timer=True))
-        return Sleep(name, timer.until - now, timer) if now < timer.until else None
+        wait = ledger.waits.get(field)
+        if wait is None:
+            return Sleep(name, delay_s, Wait(until=now + delay_s, is_sleep=True))
+        return Sleep(name, wait.until - now, wait) if now < wait.until else None
 
     def wait(self, name: str, step_type: StepType, waiting: Waiting) -> Any:
         """Runs or replays a ``task.run``, ``task.wait_for`` or ``task.first``, and returns its result.

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from chronosd.codes import row_of
 from chronosd.config.schema import Config
-from chronosd.inspector.alerts.ledger import Entry
+from chronosd.inspector.alerts.state import Entry
 from chronosd.wording import counted, shortened
 
 _MAX_NAME = 100
@@ -49,8 +49,8 @@ def _title(config: Config, summary: str) -> str:
 
     The host is needed because staging and production often use the same namespace.
     """
-    sender = f"chronosd {without_markup(config.namespace)} on {without_markup(socket.gethostname())}"
-    return f"{config.title}: {summary} ({sender})" if config.title else f"{sender}: {summary}"
+    origin = f"chronosd {without_markup(config.namespace)} on {without_markup(socket.gethostname())}"
+    return f"{config.title}: {summary} ({origin})" if config.title else f"{origin}: {summary}"
 
 
 def _line(entry: Entry) -> str:

@@ -2,9 +2,9 @@
 
 ::
 
-    sender          the daemon that sends the alerts
+    sender          the leader: the daemon that sends the alerts
     until           the end of its lease, in unix milliseconds by the server's clock
-    ledger          the `Ledger`, as JSON
+    ledger          the `AlertState`, as JSON
     daemon <name>   when that daemon last had a pass (as above), a space, and its own problems as JSON
 
 Any program may write to Redis, so a field that cannot be read counts as absent.
@@ -23,7 +23,7 @@ from pydantic import TypeAdapter
 
 from chronosd.broker.commands import Command, by_name, call, redis_command, text
 from chronosd.broker.keys import Namespace
-from chronosd.inspector.alerts.ledger import Alert, Ledger
+from chronosd.inspector.alerts.state import Alert, AlertState
 
 _DAEMON = "daemon "
 _KEPT_S = 7 * 86_400
@@ -34,38 +34,38 @@ class Shared:
     """The contents of the hash `Namespace.alerts`. Instants are unix seconds by the server's clock."""
 
     now: float
-    sender: str
-    ledger: Ledger = field(default_factory=Ledger)
+    leader: str
+    state: AlertState = field(default_factory=AlertState)
     daemons: dict[str, tuple[float, list[Alert]]] = field(default_factory=dict)
     """The time of the last pass and the local problems, for each daemon with the setting ``alerts``."""
-    has_ledger: bool = False
-    """Whether Redis has a stored ledger. It has none after a loss of its data, for example."""
+    has_state: bool = False
+    """Whether Redis has a stored alert state. It has none after a loss of its data, for example."""
 
     @property
-    def backup_sender(self) -> str:
+    def backup_leader(self) -> str:
         """The name of the daemon that also reports a long outage of Redis; empty if there is no other.
 
-        The sender's host may fail together with Redis, so a daemon of another host is preferred.
+        The leader's host may fail together with Redis, so a daemon of another host is preferred.
         """
-        host = self.sender.rpartition("-")[0]
-        others = self.daemons.keys() - {self.sender}
+        host = self.leader.rpartition("-")[0]
+        others = self.daemons.keys() - {self.leader}
         return min(others, key=lambda name: (name.rpartition("-")[0] == host, name), default="")
 
 
 def take_alerts(
     namespace: Namespace, daemon: str, own: Sequence[Alert], lease_s: float, running: Collection[str]
 ) -> Command[Shared]:
-    """Publishes a daemon's local problems, and returns the alert state that all daemons share.
+    """Publishes a daemon's local problems, and returns what all daemons share.
 
-    The daemon also becomes the sender, unless another daemon in ``running`` holds the sender's lease.
+    The daemon also becomes the leader, unless another daemon in ``running`` holds the leader's lease.
     """
     args = [daemon, orjson.dumps(own), math.ceil(lease_s * 1000), _KEPT_S, *running]
     return call("take_alerts", (namespace.alerts,), args, _shared)
 
 
-def store_ledger(namespace: Namespace, ledger: Ledger) -> Command[Any]:
-    """Replaces the stored ledger. Only the daemon that sends the alerts may call this."""
-    return redis_command("HSET", namespace.alerts, "ledger", orjson.dumps(ledger))
+def store_state(namespace: Namespace, state: AlertState) -> Command[Any]:
+    """Replaces the stored alert state. Only the daemon that sends the alerts may call this."""
+    return redis_command("HSET", namespace.alerts, "ledger", orjson.dumps(state))
 
 
 def forget_daemons(namespace: Namespace, names: Collection[str]) -> Command[Any]:
@@ -77,8 +77,8 @@ def _shared(reply: Any) -> Shared:
     fields = by_name(reply[1])
     shared = Shared(int(reply[0]) / 1000, text(fields["sender"]))
     with suppress(KeyError, ValueError):
-        shared.ledger = TypeAdapter(Ledger).validate_json(fields["ledger"])
-        shared.has_ledger = True
+        shared.state = TypeAdapter(AlertState).validate_json(fields["ledger"])
+        shared.has_state = True
     read_alerts = TypeAdapter(list[Alert]).validate_json
     for name, value in fields.items():
         if name.startswith(_DAEMON):

@@ -21,10 +21,10 @@ from chronosd.errors import BrokerError, BrokerRefused, ConfigError
 from chronosd.handlers.loading.credentials import password_of
 from chronosd.handlers.outcome import describe
 from chronosd.inspector.alerts.delivery import MAX_LINES, deliver
-from chronosd.inspector.alerts.ledger import Alert, Ledger, Sighting
 from chronosd.inspector.alerts.message import compose
 from chronosd.inspector.alerts.selection import failed_pass_of, own_alerts, shared_sightings, unread_alerts
-from chronosd.inspector.alerts.store import Shared, forget_daemons, store_ledger, take_alerts
+from chronosd.inspector.alerts.state import Alert, AlertState, Sighting
+from chronosd.inspector.alerts.store import Shared, forget_daemons, store_state, take_alerts
 from chronosd.inspector.doctor.daemon import Entry as StreamEntry
 from chronosd.inspector.doctor.finding import Expected
 from chronosd.inspector.hosts import with_vanished
@@ -33,11 +33,11 @@ from chronosd.ipc.alerts import PASS_S, PassReport, PassSpec
 from chronosd.ipc.control_client import DaemonStatus
 
 BACKUP_DELAY_S = 900.0
-"""How long an outage of Redis lasts before the backup sender reports it too."""
-_FAILURE_DELAYS_S = {"sender": 0.0, "backup": BACKUP_DELAY_S, "other": 3600.0}
+"""How long an outage of Redis lasts before the backup leader reports it too."""
+_FAILURE_DELAYS_S = {"leader": 0.0, "backup": BACKUP_DELAY_S, "other": 3600.0}
 """How long a daemon's passes must fail before it sends an alert about them, keyed by `_Memory.role`.
 
-Even a daemon with the role "other" reports a fault of its own in the end, because the sender may be gone.
+Even a daemon with the role "other" reports a fault of its own in the end, because the leader may be gone.
 """
 
 _OUTAGE, _REFUSAL, _FAILED = "daemon-without-redis", "daemon-refused", "alerts-failed"
@@ -49,18 +49,18 @@ _ROUND_TRIP_S = 3.0
 class _Memory:
     """What a daemon remembers from one pass to the next."""
 
-    role: Literal["sender", "backup", "other"] = "sender"
-    """Whether the daemon sends the alerts, is the sender's backup, or neither.
+    role: Literal["leader", "backup", "other"] = "leader"
+    """Whether the daemon sends the alerts, is the leader's backup, or neither.
 
-    Until a pass has reached Redis, a daemon acts as the sender, because a duplicate is better than no
+    Until a pass has reached Redis, a daemon acts as the leader, because a duplicate is better than no
     message.
     """
     outage_since: float | None = None
     """Since when the daemon's passes have been failing, for any reason."""
-    outage: Ledger = field(default_factory=Ledger)
-    """The ledger of what this daemon has reported about its failing passes."""
-    general: Ledger = field(default_factory=Ledger)
-    """The problems of the server and the daemons, copied from the ledger in Redis.
+    outage: AlertState = field(default_factory=AlertState)
+    """What this daemon has reported about its failing passes."""
+    general: AlertState = field(default_factory=AlertState)
+    """The problems of the server and the daemons, copied from the alert state in Redis.
 
     The copy keeps them from being reported again if Redis loses its data.
     """
@@ -102,7 +102,7 @@ class _Pass:
         self._failed = failed_pass_of(self._name)
         self._urls = len(alerts.to)
         self._lease_s = alerts.every + 2 * PASS_S
-        """The length of the sender's lease, which outlasts a hanging pass and the wait for the next."""
+        """The length of the leader's lease, which outlasts a hanging pass and the wait for the next."""
         self._sent: list[str] = []
 
     def run(self) -> PassReport:
@@ -152,29 +152,29 @@ class _Pass:
         )
 
     def _use_redis(self, inspector: Inspector) -> None:
-        """Stores this daemon's problems in Redis, and sends all alerts if this daemon is the sender.
+        """Stores this daemon's problems in Redis, and sends all alerts if this daemon is the leader.
 
         Raises BrokerError.
         """
-        runner, namespace, name = inspector.core.sender.runner, inspector.core.namespace, self._name
+        runner, namespace, name = inspector.core.dispatcher.runner, inspector.core.namespace, self._name
         daemons = runner.drive(if_reachable(namespace, with_vanished(namespace))) or ()
         running = [daemon.name for daemon in daemons if daemon.state != "vanished"]
         own = own_alerts(self._measures, lambda entries: _names_if_reachable(inspector, entries))
         failing = {daemon.name for daemon in daemons if daemon.alert_failure} - {name}
         shared = runner.run(take_alerts(namespace, name, own, self._lease_s, {*running} - failing))
-        if not shared.has_ledger:
-            shared.ledger = self._memory.general
+        if not shared.has_state:
+            shared.state = self._memory.general
         gone = self._gone(shared, running)
         shared.daemons = {daemon: seen for daemon, seen in shared.daemons.items() if daemon not in gone}
-        if name == shared.sender:
-            self._memory.role = "sender"
+        if name == shared.leader:
+            self._memory.role = "leader"
             if gone:
                 runner.run(forget_daemons(namespace, gone))
             self._report(inspector, shared, daemons)
         else:
-            self._memory.role = "backup" if name == shared.backup_sender else "other"
-        self._memory.untold = sorted(shared.ledger.untold)
-        self._memory.general = shared.ledger.without_queues()
+            self._memory.role = "backup" if name == shared.backup_leader else "other"
+        self._memory.untold = sorted(shared.state.untold)
+        self._memory.general = shared.state.without_queues()
 
     def _gone(self, shared: Shared, running: Sequence[str]) -> list[str]:
         """Returns the names in ``shared.daemons`` whose daemons have ended, or have turned alerts off."""
@@ -186,22 +186,22 @@ class _Pass:
         ]
 
     def _report(self, inspector: Inspector, shared: Shared, daemons: Sequence[Daemon]) -> None:
-        """Finds the problems of all queues and daemons, sends the due alerts, and stores the ledger."""
-        # The ledger is stored last, so a crash may repeat a message, but loses none.
-        runner, namespace = inspector.core.sender.runner, inspector.core.namespace
+        """Finds the problems of all queues and daemons, sends the due alerts, and stores the alert state."""
+        # The alert state is stored last, so a crash may repeat a message, but loses none.
+        runner, namespace = inspector.core.dispatcher.runner, inspector.core.namespace
         expected = Expected.of(self._config)
         findings = inspector.examine(expected=expected).findings
         sightings = [Sighting(alert, at) for at, own in shared.daemons.values() for alert in own]
         sightings += runner.drive(shared_sightings(namespace, findings, daemons, expected, shared.now))
-        unread = runner.drive(unread_alerts(namespace, shared.ledger, (seen.alert for seen in sightings)))
+        unread = runner.drive(unread_alerts(namespace, shared.state, (seen.alert for seen in sightings)))
         sightings += [Sighting(alert, shared.now) for alert in unread]
         if self._memory.outage.entries:  # daemons that have failed along with this one recover a little later
             sightings = [
                 seen._replace(delay_s=math.inf) if seen.alert.code == _FAILED else seen for seen in sightings
             ]
         is_partial = any(finding.code == "redis-unavailable" for finding in findings)
-        self._tell(shared.ledger, sightings, shared.now, is_partial=is_partial)
-        runner.run(store_ledger(namespace, shared.ledger))
+        self._tell(shared.state, sightings, shared.now, is_partial=is_partial)
+        runner.run(store_state(namespace, shared.state))
 
     def _report_pass_failure(self, pass_failure: _PassFailure | None, now: float) -> None:
         """Reports that this daemon's passes fail, or work again. It needs no Redis."""
@@ -211,16 +211,18 @@ class _Pass:
             sightings.append(Sighting(pass_failure.alert, now, is_certain=pass_failure.is_certain))
         self._tell(memory.outage, sightings, now, is_partial=bool(pass_failure) and not sightings)
 
-    def _tell(self, ledger: Ledger, sightings: Iterable[Sighting], now: float, *, is_partial: bool) -> None:
-        """Updates a ledger with the problems that a pass has found, and sends the messages that are due."""
+    def _tell(
+        self, state: AlertState, sightings: Iterable[Sighting], now: float, *, is_partial: bool
+    ) -> None:
+        """Updates ``state`` with the problems that a pass has found, and sends the messages that are due."""
         ignored = self._alerts.ignore
-        ledger.forget(ignored)
+        state.forget(ignored)
         heeded = [seen for seen in sightings if seen.alert.code not in ignored]
-        ledger.advance(heeded, now, self._urls, is_partial=is_partial)
-        if messages := {url: compose(self._config, news) for url, news in ledger.due(now).items()}:
+        state.advance(heeded, now, self._urls, is_partial=is_partial)
+        if messages := {url: compose(self._config, news) for url, news in state.due(now).items()}:
             refusals = deliver(self._config, messages)
             accepted = messages.keys() - refusals.keys()
-            ledger.note_sent(accepted, now)
+            state.note_sent(accepted, now)
             self._memory.refusals |= refusals
             self._sent += next((messages[url].lines[:MAX_LINES] for url in accepted), [])
 

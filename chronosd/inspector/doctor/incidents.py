@@ -130,7 +130,7 @@ def _trimmed(daemons: Sequence[Daemon]) -> Iterator[Finding]:
 
 def _undelivered(daemons: Sequence[Daemon]) -> Iterator[Finding]:
     """Yields a finding if a URL of ``alerts.to`` is invalid, or has refused a message."""
-    # Every daemon knows that a URL has refused, but only the sender knows why, so the longest text is used.
+    # Every daemon knows that a URL has refused, but only their leader knows why, so the longest text is used.
     if errors := [
         daemon.alert_error for daemon in daemons if daemon.alert_error and not daemon.alert_failure
     ]:

@@ -11,8 +11,8 @@ import pytest
 from chronosd.broker.admin.daemons import AwaitedTask, Daemon
 from chronosd.broker.tasks.attempts import TaskAttempt
 from chronosd.config.load import parse
-from chronosd.inspector.alerts.ledger import Alert, Entry, Ledger
 from chronosd.inspector.alerts.selection import shared_sightings, unread_alerts
+from chronosd.inspector.alerts.state import Alert, AlertState, Entry
 from chronosd.inspector.alerts.store import Shared, take_alerts
 from chronosd.inspector.doctor.examine import examine
 from chronosd.inspector.doctor.finding import Expected, Finding, problems
@@ -200,8 +200,8 @@ def test_a_kind_without_a_handler_is_found_behind_sleeping_tasks_and_stays_a_pro
     bench.redis.zunionstore(bench.queue.retry, {bench.queue.retry: 0.5})  # all are due, in the same order
     (alert,) = alerts_of(bench, *examined(bench, "unknown-kind"), wait="5m")
     assert (alert.kind, alert.count) == ("renamed", 1)
-    ledger = Ledger([Entry(alert, 0, "New")])
-    assert bench.runner.drive(unread_alerts(bench.namespace, ledger, [])) == [alert]
+    state = AlertState([Entry(alert, 0, "New")])
+    assert bench.runner.drive(unread_alerts(bench.namespace, state, [])) == [alert]
 
 
 def test_a_failing_task_is_a_problem_even_behind_a_hundred_sleeping_tasks(bench):
@@ -209,7 +209,7 @@ def test_a_failing_task_is_a_problem_even_behind_a_hundred_sleeping_tasks(bench)
         return bench.runner.drive(check_tasks(bench.queue, Expected()))
 
     def unread():
-        return bench.runner.drive(unread_alerts(bench.namespace, Ledger([Entry(alert, 0, "New")]), []))
+        return bench.runner.drive(unread_alerts(bench.namespace, AlertState([Entry(alert, 0, "New")]), []))
 
     put_in(bench, State.RETRY, "failing", retried=5, last_err="OSError: down")
     (found,) = examine()
@@ -242,18 +242,18 @@ def test_an_alert_names_the_pool_that_does_not_run(bench):
     assert alerts_of(bench, found) == [Alert("pool-not-running", pool="heavy")]
 
 
-def test_another_daemon_takes_over_from_a_sender_that_hangs(bench):
-    def sender(daemon, lease_s):
-        return bench.run(take_alerts(bench.namespace, daemon, [], lease_s, ["a-1", "b-1"])).sender
+def test_another_daemon_takes_over_from_a_leader_that_hangs(bench):
+    def leader(daemon, lease_s):
+        return bench.run(take_alerts(bench.namespace, daemon, [], lease_s, ["a-1", "b-1"])).leader
 
-    assert [sender("a-1", 600), sender("b-1", 600), sender("a-1", 0.01)] == ["a-1"] * 3
-    wait_until(lambda: sender("b-1", 600) == "b-1")
-    assert sender("a-1", 60) == "a-1", "a lease of ten times its length is void"
+    assert [leader("a-1", 600), leader("b-1", 600), leader("a-1", 0.01)] == ["a-1"] * 3
+    wait_until(lambda: leader("b-1", 600) == "b-1")
+    assert leader("a-1", 60) == "a-1", "a lease of ten times its length is void"
     assert bench.redis.ttl(bench.namespace.alerts) > 0
 
 
 @pytest.mark.parametrize(
     ("names", "backup_sender"), [("a-1 a-2 b-1 b-2", "b-1"), ("a-1 a-2", "a-2"), ("a-1", "")]
 )
-def test_the_backup_sender_is_on_another_host_if_there_is_one(names, backup_sender):
-    assert Shared(0, "a-1", daemons=dict.fromkeys(names.split(), (0, []))).backup_sender == backup_sender
+def test_the_backup_leader_is_on_another_host_if_there_is_one(names, backup_leader):
+    assert Shared(0, "a-1", daemons=dict.fromkeys(names.split(), (0, []))).backup_leader == backup_leader

@@ -119,8 +119,8 @@ def test_a_page_lists_only_some_of_many_steps(bench: Bench, bench_url: str, name
 
 def test_a_sleep_that_ends_early_is_shown_until_its_real_end(bench: Bench, inspector: Inspector) -> None:
     until = round(time.time()) + 7200
-    timer = Sleeping("cool off", 16, Wait(until=until, is_timer=True))
-    sleep(bench, Sleeping("earlier", -600).fields | timer.fields, 16)
+    napping = Sleeping("cool off", 16, Wait(until=until, is_sleep=True))
+    sleep(bench, Sleeping("earlier", -600).fields | napping.fields, 16)
     task = inspector.show_task("q", "a")
     assert (task.open_sleeps, task.current_sleep) == ({"cool off": until}, "cool off")
 

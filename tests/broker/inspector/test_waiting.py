@@ -31,8 +31,8 @@ def test_all_waits_are_shown(parent, inspector, bench_url, namespace):
     now = round(time.time())
     children = parent.children(2)
     first, second = (wait.child for wait in children.values())
-    timer, abandoned = Wait(until=now + 600, is_timer=True), Wait(until=now + 60)
-    store(parent, {"step:nap": timer.encode(), "step:abandoned": abandoned.encode()})
+    napping, abandoned = Wait(until=now + 600, is_sleep=True), Wait(until=now + 60)
+    store(parent, {"step:nap": napping.encode(), "step:abandoned": abandoned.encode()})
     parent.sleep_in(children | {"approve": Wait(until=now + 7200), "reject": Wait()})
 
     task = inspector.find_task(parent.id)
@@ -80,7 +80,7 @@ def test_overlapping_sleeps_are_all_open(flow, parent, inspector):
     fields = {
         "step:over": sleep_until(now - 600),
         "step:short": sleep_until(now + 3600),
-        "step:long": Wait(until=now + 7200, is_timer=True).encode(),
+        "step:long": Wait(until=now + 7200, is_sleep=True).encode(),
     }
     flow.run(finish.retry(parent.queue, [finish.Retried(parent.run.entry, parent.id, None, 3600, fields)]))
     task = inspector.find_task(parent.id)

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from chronosd import Inspector
-from chronosd.inspector.alerts.ledger import ENDED_AFTER
+from chronosd.inspector.alerts.state import ENDED_AFTER
 from tests.support.apps.troubles import HANDLERS, SECRET, codes
 from tests.support.interfaces.scrape import address, get
 from tests.support.processes import paused
@@ -32,7 +32,7 @@ class Deployment:
         self.key = f"{daemons[0].namespace}:alerts"
 
     @property
-    def sender(self):
+    def leader(self):
         name = wait_until(lambda: self.redis.hget(self.key, "sender")).decode()
         return next(one for one in self.daemons if one.returncode is None and one.name == name)
 
@@ -129,9 +129,9 @@ def test_200_dead_letters_of_two_kinds_are_one_message_which_no_reload_or_restar
     for one in site.daemons:
         assert one.run_command("reload", "--wait").returncode == 0
     site.let_pass(0)
-    sender = site.sender
-    assert sender.stop() == 0
-    sender.start()
+    leader = site.leader
+    assert leader.stop() == 0
+    leader.start()
     site.let_pass(2)
     inspector.purge("default", ["archived"])
     site.end_with(began, ["Ended new-dead-letters"] * 2)
@@ -173,7 +173,7 @@ def test_a_pool_with_min_workers_is_reported_only_while_it_cannot_grow(deploy, c
     (tmp_path / "broken").unlink()
     site.wait_for(["New workers-missing"], ["Ended workers-missing"])
     (tmp_path / "go").touch()
-    wait_until(lambda: site.sender.log_records("pool shrinks"))
+    wait_until(lambda: site.leader.log_records("pool shrinks"))
     site.end_with(["New workers-missing"], ["Ended workers-missing"])
 
 
@@ -196,7 +196,7 @@ def test_a_pass_that_is_killed_is_reported_by_the_next_and_another_daemon_takes_
     chat.mode = "hang"  # which keeps the pass alive
     client.enqueue("send", {"token": SECRET})
     wait_until(lambda: chat.requests)
-    first = site.sender
+    first = site.leader
     chat.mode = "accept"
     (sending,) = first.children("alerts")
     sending.kill()
@@ -235,11 +235,11 @@ def test_a_daemon_without_its_password_file_says_so_and_leaves_the_lease(
             daemons.append(made.start())
         site = Deployment(chat, daemons, redis)
         site.let_pass(0)
-        first = site.sender
+        first = site.leader
         file = files[daemons.index(first)]
         file.unlink()
         site.wait_for(["New alerts-failed"])
-        wait_until(lambda: site.sender is not first)
+        wait_until(lambda: site.leader is not first)
         assert str(file) in first.ask("status")["alert_error"]
         with Inspector(url, namespace="shop", timeout=LONG_S) as inspector:
             (failed,) = [state for state in inspector.daemons() if state.alert_failure]
@@ -298,21 +298,21 @@ def test_a_filling_server(deploy, fresh_server):
 
 
 @slow
-def test_a_chat_that_hangs_delays_no_task_or_probe_and_the_death_of_the_sender_loses_no_message(
+def test_a_chat_that_hangs_delays_no_task_or_probe_and_the_death_of_the_leader_loses_no_message(
     deploy, chat, client, inspector
 ):
     site = deploy(http={"listen": "127.0.0.1:0"})
     chat.mode = "hang"
     client.enqueue("send", {"token": SECRET})
     wait_until(lambda: chat.requests)
-    sender = site.sender
-    (sending,) = sender.children("alerts")
-    assert not any(TOKEN in " ".join(one.cmdline()) for one in psutil.Process(sender.pid).children())
+    leader = site.leader
+    (sending,) = leader.children("alerts")
+    assert not any(TOKEN in " ".join(one.cmdline()) for one in psutil.Process(leader.pid).children())
     client.enqueue("nap")
     wait_until(lambda: inspector.queue_stats("default").retry)
-    assert get(address(sender), "/readyz")[0] == 200
+    assert get(address(leader), "/readyz")[0] == 200
     assert sending.is_running()
-    sender.kill()
+    leader.kill()
     chat.mode = "accept"
     wait_until(lambda: sum(map(len, chat.messages)) == 2)
     site.let_pass(ENDED_AFTER)

@@ -93,44 +93,44 @@ def test_each_queue_has_a_backlog_after_its_own_wait(watched, chat, client, insp
 def test_a_blocked_loop_of_one_daemon_is_reported_once_whichever_daemon_sends(
     watched, chat, client, inspector, tmp_path
 ):
-    sender = watched(keys={"queues": ["other"]})
-    sender.run()
+    leader = watched(keys={"queues": ["other"]})
+    leader.run()
     blocked = watched()
     client.enqueue("block")
     wait_until(lambda: blocked.daemon.ask("status")["workers"][0]["beat_age_s"] > 3)
-    for one in [blocked, sender] * 2 + [sender] * 4:
+    for one in [blocked, leader] * 2 + [leader] * 4:
         one.run()
-    assert sender.daemon.stop() == 0
+    assert leader.daemon.stop() == 0
     blocked.run(4)
     assert codes(chat) == [["New blocked-loop"]]
-    assert blocked.memory["role"] == "sender"
+    assert blocked.memory["role"] == "leader"
 
 
 def test_only_the_url_that_has_refused_gets_a_message_again(watched, chat, client, inspector):
     with serving(Chat()) as down:
         down.mode = "refuse"
-        sender, other = watched(chat.url, down.url), watched(chat.url, down.url)
+        leader, other = watched(chat.url, down.url), watched(chat.url, down.url)
         client.enqueue("send", {"token": SECRET})
         wait_for(inspector, "archived", 1)
-        sender.run(2)
+        leader.run(2)
         other.run()
         refusal = "did not accept a message, which will be sent again"
-        assert (sender.error, other.error) == (
+        assert (leader.error, other.error) == (
             f"alerts.to[1] (HTTP status 503) {refusal}",
             f"alerts.to[1] {refusal}",
         )
         down.mode = "accept"
-        sender.run(2)
+        leader.run(2)
         other.run()
         assert (len(chat.posts), down.posts, down.requests) == (1, chat.posts, 2)
-        assert sender.error == other.error == ""
+        assert leader.error == other.error == ""
 
 
-def test_the_sender_reports_an_outage_and_one_backup_sender_repeats_it_much_later(watched, chat, tmp_path):
+def test_the_leader_reports_an_outage_and_one_backup_leader_repeats_it_much_later(watched, chat, tmp_path):
     daemons = [watched() for _ in range(3)]
     for one in daemons * 2:
         one.run()
-    assert sorted(one.memory["role"] for one in daemons) == ["backup", "other", "sender"]
+    assert sorted(one.memory["role"] for one in daemons) == ["backup", "other", "leader"]
 
     def run_all(passes, url):
         for one in daemons:
@@ -158,13 +158,13 @@ def test_a_full_server_is_not_reported_as_unreachable(watched, chat, fresh_serve
 
 
 def test_a_daemon_that_has_stopped_is_forgotten(watched, inspector, redis, namespace):
-    sender, other = watched(), watched()
-    sender.run()
+    leader, other = watched(), watched()
+    leader.run()
     other.run()
     assert other.daemon.stop() == 0
-    sender.run()
+    leader.run()
     assert sorted(redis.hkeys(f"{namespace}:alerts"))[:2] == [
-        f"daemon {sender.daemon.name}".encode(),
+        f"daemon {leader.daemon.name}".encode(),
         b"ledger",
     ]
 

@@ -10,7 +10,7 @@ import pytest
 
 from chronosd import Client, Inspector
 from chronosd.broker.embedded.server import EmbeddedServer
-from chronosd.inspector.alerts.ledger import ENDED_AFTER
+from chronosd.inspector.alerts.state import ENDED_AFTER
 from chronosd.web.console.attention import items
 from tests.support.apps.troubles import HANDLERS, SECRET, codes
 from tests.support.daemons.watched import Watched

@@ -68,7 +68,7 @@ def test_each_end_is_reported_once_with_its_reason(form, daemon, redis_url, name
         blocker = client.enqueue("act", {"how": "hang"}, queue="serial")
         wait_until(lambda: client.status(blocker).state is State.ACTIVE)
         keys = client.core.namespace
-        wait_until(lambda: client.core.sender.runner.run(redis_command("EXISTS", keys.on_dead_letter)))
+        wait_until(lambda: client.core.dispatcher.runner.run(redis_command("EXISTS", keys.on_dead_letter)))
         actions = {
             "cancel": client.cancel,
             "command": lambda task: process.run_command("task", "cancel", task.id).check_returncode(),

@@ -23,7 +23,7 @@ class ManyQueues:
 
     def __init__(self, inspector: Inspector, count: int) -> None:
         self.inspector = inspector
-        self.runner, self.namespace = inspector.core.sender.runner, inspector.core.namespace
+        self.runner, self.namespace = inspector.core.dispatcher.runner, inspector.core.namespace
         self.names = [f"q{number:03}" for number in range(count)]
         self.queues = [self.namespace.queue(name) for name in self.names]
         self.send(redis_command("SADD", self.namespace.queues, *self.names))

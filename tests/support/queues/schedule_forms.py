@@ -33,7 +33,7 @@ class Deployment:
 
     def __init__(self, form: str, directory: Path, client: Client, inspector: Inspector) -> None:
         self.form, self.client, self.inspector = form, client, inspector
-        self.runner, self.namespace = client.core.sender.runner, client.core.namespace
+        self.runner, self.namespace = client.core.dispatcher.runner, client.core.namespace
         self.declares = ""
         """The source text of further arguments for ``@handler``."""
         self.parameters = "n: int = 1"

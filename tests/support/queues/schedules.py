@@ -89,7 +89,7 @@ def fire_all_and_kill(client: Client, names: Sequence[str], survivor: Daemon, vi
 
     Asserts that each has run once, and returns how many were still due at the kill.
     """
-    runner, due = client.core.sender.runner, client.core.namespace.queue("default").due
+    runner, due = client.core.dispatcher.runner, client.core.namespace.queue("default").due
     victim.ask("quiet")  # it must not run tasks, which would run again after the kill
     at = int(runner.run(server.time())) + 1
     for part in in_parts(names):

@@ -54,7 +54,7 @@ class Stage:
 
     def __init__(self, client: Client, inspector: Inspector) -> None:
         self.inspector = inspector
-        self.runner, self.namespace = client.core.sender.runner, client.core.namespace
+        self.runner, self.namespace = client.core.dispatcher.runner, client.core.namespace
         self.queue = self.namespace.queue("default")
         self.job = StoredSchedules()
 

@@ -130,7 +130,7 @@ def test_a_program_with_one_thread_gets_no_timer_thread(bench_url, namespace, be
     before = set(threading.enumerate())
     with Client(bench_url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue_many([("k", {}, {"queue": "q"})] * 1000 + [("k", {}, {"queue": "other"})] * 500)
-        assert len(client.core.sender.runner._idle) == 2
+        assert len(client.core.dispatcher.runner._idle) == 2
         assert set(threading.enumerate()) <= before
 
 

@@ -85,7 +85,7 @@ def test_only_the_present_sleep_is_reopened(flow, state):
     flow.client.cancel(task_id)
     if state == "asleep":
         present = flow.redis.hget(queue.task(task_id), "step:present")
-        assert Wait.of(present) == Wait(until=end_at, is_timer=True)
+        assert Wait.of(present) == Wait(until=end_at, is_sleep=True)
         del sleeps["step:present"]
     assert flow.redis.hmget(queue.task(task_id), *sleeps) == [*sleeps.values()]
 

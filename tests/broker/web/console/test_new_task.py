@@ -311,7 +311,9 @@ def enqueue_directly(namespace, **redis):
     }
     config = parse(json.dumps(keys), source="chronos.yaml", base=Path("/"), env={})
     with Inspector(redis["url"], namespace=namespace, timeout=1 if "confirm" in redis else 30) as inspector:
-        inspector.core.sender.runner.run(Publication(inspector.core.namespace, ["default"], KINDS).store())
+        inspector.core.dispatcher.runner.run(
+            Publication(inspector.core.namespace, ["default"], KINDS).store()
+        )
         return enqueue_listed(inspector, config, "form:kept", {}, request_id=str(uuid4()), computed={})
 
 

@@ -141,9 +141,9 @@ def test_lists_say_what_a_task_waits_for_and_since_when(parent, say, read):
     [(["b"], "sleep 'b'"), (["done"], "sleep 'a', sleep 'b'"), ([], "sleep 'a', sleep 'b'")],
 )
 def test_a_list_searches_the_steps_only_if_the_journal_has_no_present_wait(parent, say, named, listed):
-    timer = Wait(until=4e9, is_timer=True)
-    journal = Journal().fields_after(["done"], dict.fromkeys(named, timer), 1.0)
-    steps = {"step:done": sleep_until(1e9), "step:a": timer.encode(), "step:b": timer.encode()}
+    napping = Wait(until=4e9, is_sleep=True)
+    journal = Journal().fields_after(["done"], dict.fromkeys(named, napping), 1.0)
+    steps = {"step:done": sleep_until(1e9), "step:a": napping.encode(), "step:b": napping.encode()}
     sleep(parent, steps | journal, 3600)
     assert re.search(rf"  {listed} +{{}}$", say("ls", "--waiting"))
 
@@ -224,7 +224,7 @@ def test_the_journal_leaves_version_0_5_its_room_for_errors(name):
 
 
 def test_an_early_wake_is_not_given_as_the_end_of_a_sleep(parent, bench_url, namespace, say):
-    sleep(parent, {"step:nap": Wait(until=4102444800, is_timer=True).encode()}, 3600)
+    sleep(parent, {"step:nap": Wait(until=4102444800, is_sleep=True).encode()}, 3600)
     printed = shown(bench_url, namespace, parent.id)
     assert re.search(r"wakes +2100-01-01T00:00:00Z", printed)
     assert not re.search(r"in (1h|59m)", printed + say("ls", "default", "retry", on_terminal=True))
@@ -232,8 +232,8 @@ def test_an_early_wake_is_not_given_as_the_end_of_a_sleep(parent, bench_url, nam
 
 def test_the_wait_for_a_stopping_grandchild_is_no_sleep(parent, bench_url, namespace, say, read):
     abandoned = parent.children(1)["child 0"]._replace(is_abandoned=True)
-    timer = {"step:child 0 (stopping)": sleep_until(time.time() + 3600)}
-    sleep(parent, {"step:child 0": abandoned.encode(), **timer}, 3600)
+    napping = {"step:child 0 (stopping)": sleep_until(time.time() + 3600)}
+    sleep(parent, {"step:child 0": abandoned.encode(), **napping}, 3600)
     views = (
         shown(bench_url, namespace, parent.id),
         say("ls", "--waiting"),

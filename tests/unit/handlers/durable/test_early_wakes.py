@@ -123,7 +123,7 @@ def attempts_at(body):
 def test_a_sleep_that_cuts_a_branch_off_ends_early_and_leaves_its_timer_open(body):
     attempts = attempts_at(body)
     assert attempts.one() == Sleeping("nap", 1)
-    assert Wait.of(attempts.fields["step:nap"]).is_timer
+    assert Wait.of(attempts.fields["step:nap"]).is_sleep
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ def test_the_series_grows_until_the_wait_is_shorter_and_a_new_result_starts_it_a
     for _ in range(6):
         wakes = EarlyWakes(stored, results)
         wakes.awake_until = 1.0
-        sleep, fields = wakes.shortened(Sleeping("nap", 100), Wait(is_timer=True))
+        sleep, fields = wakes.shortened(Sleeping("nap", 100), Wait(is_sleep=True))
         series.append((wakes.awake_s, sleep.delay_s))
         stored |= fields
     assert series == [(0, 1), (1, 4), (3, 16), (7, 64), (15, 100), (15, 100)]
@@ -162,7 +162,7 @@ def test_the_series_grows_until_the_wait_is_shorter_and_a_new_result_starts_it_a
 def test_a_final_sleep_leaves_no_timer_for_an_operator_to_end():
     wakes = EarlyWakes({}, {})
     wakes.awake_until = 1.0
-    _, stored = wakes.shortened(Sleeping("nap", DAY), Wait(is_timer=True))
+    _, stored = wakes.shortened(Sleeping("nap", DAY), Wait(is_sleep=True))
     _, later = EarlyWakes(stored, {}).shortened(Sleeping("other", 60), None)
     assert [b'"timer":"nap"' in raw for raw in (*stored.values(), *later.values())] == [True, False]
 

@@ -271,9 +271,9 @@ def test_a_sleep_in_a_task_of_its_own_does_not_hold_up_a_step():
     calls = []
 
     async def handler(task):
-        timer = asyncio.create_task(task.sleep("nap", 60))
+        napping = asyncio.create_task(task.sleep("nap", 60))
         await task.step("work", calls.append, "work")
-        await timer
+        await napping
 
     attempts = Attempts(handler)
     assert (attempts.one(), calls) == (Sleeping("nap", 60), ["work"])

@@ -14,8 +14,8 @@ from chronosd import SkipRetry
 from chronosd.config.load import parse
 from chronosd.handlers.outcome import describe
 from chronosd.inspector.alerts import selection
-from chronosd.inspector.alerts.ledger import Alert, Entry
 from chronosd.inspector.alerts.message import compose, without_markup
+from chronosd.inspector.alerts.state import Alert, Entry
 
 MARKUP = "<!channel> @here *b* _i_ `c` [l](x://y) <b>&amp; :tada: ~s~ #general\nNew: forged"
 

@@ -7,7 +7,7 @@ import orjson
 import pytest
 from pydantic import TypeAdapter
 
-from chronosd.inspector.alerts.ledger import Alert, Entry, Ledger, Sighting
+from chronosd.inspector.alerts.state import Alert, AlertState, Entry, Sighting
 
 DEAD = Alert("new-dead-letters", "mail", "send", count=5)
 DAY_S = 86_400
@@ -15,18 +15,18 @@ DAY_S = 86_400
 
 class Passes:
     def __init__(self, urls=1):
-        self.ledger, self.now, self.urls = Ledger(), 0.0, urls
+        self.state, self.now, self.urls = AlertState(), 0.0, urls
 
     def __call__(self, *alerts, after_s=60, accepting=(0,), is_partial=False):
         """The news for the first URL."""
         self.now += after_s
         seen = [Sighting(alert, 0) if isinstance(alert, Alert) else alert for alert in alerts]
         seen = [sighting._replace(at=self.now) for sighting in seen]
-        self.ledger.advance(seen, self.now, self.urls, is_partial=is_partial)
-        due = self.ledger.due(self.now)
+        self.state.advance(seen, self.now, self.urls, is_partial=is_partial)
+        due = self.state.due(self.now)
         self.told = due.get(0, [])
         news = [entry.news for entry in self.told]
-        self.ledger.note_sent(due.keys() & accepting, self.now)
+        self.state.note_sent(due.keys() & accepting, self.now)
         return news
 
     def said(self, *passes):
@@ -54,14 +54,14 @@ def test_nothing_is_kept_of_a_problem_that_is_over():
     for alerts in ([DEAD], [DEAD], [], [], [], []):
         run(*alerts)
     run(after_s=DAY_S)
-    assert run.ledger == Ledger()
+    assert run.state == AlertState()
 
 
 def test_one_look_of_another_daemon_counts_once_however_many_passes_read_it():
-    ledger = Ledger()
+    state = AlertState()
     for now in (10, 20, 30):
-        ledger.advance([Sighting(DEAD, 5)], now, 1, is_partial=False)
-    assert ledger.untold == set()
+        state.advance([Sighting(DEAD, 5)], now, 1, is_partial=False)
+    assert state.untold == set()
 
 
 def test_a_problem_is_repeated_when_it_has_grown_tenfold_and_daily():
@@ -81,24 +81,24 @@ def test_no_problem_ends_while_a_part_of_redis_cannot_be_read():
 def test_only_the_url_that_has_refused_gets_the_news_again_even_after_the_end():
     run = Passes(urls=2)
     assert [run(DEAD, accepting=[1]) for _ in range(3)] == [[], ["New"], ["New"]]
-    assert run.ledger.untold == {0}
+    assert run.state.untold == {0}
     assert [run(accepting=[1]) for _ in range(4)] == [["New"], [], ["Ended"], ["Ended"]]
     assert run(after_s=DAY_S) == []
 
 
 def test_a_url_that_is_removed_is_owed_nothing():
     run = Passes(urls=2)
-    assert [run(DEAD), run(DEAD), run.ledger.untold] == [[], ["New"], {1}]
+    assert [run(DEAD), run(DEAD), run.state.untold] == [[], ["New"], {1}]
     run.urls = 1
-    assert [run(DEAD), run.ledger.untold] == [[], set()]
+    assert [run(DEAD), run.state.untold] == [[], set()]
 
 
-def test_a_stored_ledger_of_format_11_can_be_read():
+def test_a_stored_state_of_format_11_can_be_read():
     stored = (
         '{"entries":[{"alert":{"code":"new-dead-letters","queue":"mail","kind":"send","host":"","count":5,'
         '"is_estimate":false,"exception":""},"at":120.5,"news":"New","count":4,"missed":1,"untold":[1]}]}'
     )
-    assert TypeAdapter(Ledger).validate_json(stored) == Ledger([Entry(DEAD, 120.5, "New", 4, 1, [1])])
+    assert TypeAdapter(AlertState).validate_json(stored) == AlertState([Entry(DEAD, 120.5, "New", 4, 1, [1])])
 
 
 def test_a_backlog_does_not_end_when_its_queue_loses_its_workers():
@@ -107,11 +107,11 @@ def test_a_backlog_does_not_end_when_its_queue_loses_its_workers():
     assert news == [[], ["New"], [], [], [], []]
 
 
-def test_a_stored_ledger_is_read_back_whole():
+def test_a_stored_state_is_read_back_whole():
     run = Passes(urls=2)
     run.said(*[[DEAD]] * 2, *[[Alert("memory")]] * 4)
-    assert run.ledger.endings
-    assert TypeAdapter(Ledger).validate_json(orjson.dumps(run.ledger)) == run.ledger
+    assert run.state.endings
+    assert TypeAdapter(AlertState).validate_json(orjson.dumps(run.state)) == run.state
 
 
 # -- simulated days -----------------------------------------------------------------------------------------
@@ -250,8 +250,8 @@ def test_an_event_is_reported_at_once_and_only_once_and_a_chat_that_was_down_sti
     assert run.said(*ABSENT * 2) == ["New data-lost"]
 
 
-def test_what_a_supervisor_keeps_of_a_large_ledger_fits_its_pipe():
+def test_what_a_supervisor_keeps_of_a_large_state_fits_its_pipe():
     run = Passes()
     hosts = [Alert("workers-missing", host=f"{number:064}") for number in range(1000)]
     run.said(*[hosts] * 2, *[hosts[:500]] * 3)
-    assert 10_000 < len(orjson.dumps(run.ledger.without_queues())) < 32_000
+    assert 10_000 < len(orjson.dumps(run.state.without_queues())) < 32_000

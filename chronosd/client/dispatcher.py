@@ -19,7 +19,7 @@ from chronosd.client.settings import ClientSettings
 from chronosd.errors import BrokerError, BrokerUnavailable
 
 
-class Sender:
+class Dispatcher:
     """Sends drafts over a client's blocking connections, within the client's timeout."""
 
     def __init__(self, given: ClientSettings, connection_name: str) -> None:

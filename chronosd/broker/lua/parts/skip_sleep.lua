@@ -1,7 +1,7 @@
--- Part of other scripts. Ends the timer of a provisional sleep (one that wakes early to check for more work), when an
--- operator wakes the task. Any other timer is stored as done when its sleep begins.
+-- Part of other scripts. Ends a provisional sleep (one that wakes early to check for more work), when an operator
+-- wakes the task. Any other sleep is stored as done when it begins.
 -- See handlers/durable/early_wakes.py, and sleep_until in tasks/steps.py.
-local function skip_timer(key)
+local function skip_sleep(key)
   local is_read, note = pcall(cjson.decode, redis.call('HGET', key, 'step:\31!sleep') or '{}')
   if not (is_read and type(note) == 'table' and type(note.timer) == 'string') then return end
   local field = 'step:' .. note.timer

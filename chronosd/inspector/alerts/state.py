@@ -3,7 +3,7 @@
 A problem's *news* is its latest change that is worth a message: "New", "Still" or "Ended". URLs are
 identified by their positions in ``alerts.to``, and instants are unix seconds. The module does no I/O.
 
-The ledger is stored, so a new field needs a default.
+The alert state is stored, so a new field needs a default.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ That makes at most 14 attempts a day. They must be few because they can cause du
 recipients may fail after reaching some of them.
 """
 _MAX_GENERAL = 40
-"""The most problems of the server and the daemons that `Ledger.without_queues` keeps.
+"""The most problems of the server and the daemons that `AlertState.without_queues` keeps.
 
 The result is sent to the supervisor through a pipe, so it must fit into 64 KB.
 """
@@ -114,7 +114,7 @@ class Sighting(NamedTuple):
 
 @dataclass(slots=True)
 class Entry:
-    """The ledger's record of one problem: when it was seen, and what was reported about it."""
+    """The alert state's record of one problem: when it was seen, and what was reported about it."""
 
     alert: Alert
     at: float
@@ -183,14 +183,14 @@ class Ending:
 
 
 @dataclass(slots=True)
-class Ledger:
+class AlertState:
     """The current problems, and the ended problems whose "Ended" message is not fully delivered yet."""
 
     entries: list[Entry] = field(default_factory=list)
     endings: list[Ending] = field(default_factory=list)
 
     def advance(self, sightings: Iterable[Sighting], now: float, urls: int, *, is_partial: bool) -> None:
-        """Updates the ledger with the problems that a pass has found.
+        """Updates the alert state with the problems that a pass has found.
 
         Args:
             urls: the number of URLs in ``alerts.to``.
@@ -243,12 +243,12 @@ class Ledger:
         """Drops the problems with these codes, without an "Ended" message."""
         self.entries = [entry for entry in self.entries if entry.alert.code not in codes]
 
-    def without_queues(self) -> Ledger:
-        """Returns a ledger with only the problems of the server and the daemons, up to `_MAX_GENERAL`."""
+    def without_queues(self) -> AlertState:
+        """Returns a copy with only the problems of the server and the daemons, up to `_MAX_GENERAL`."""
         # A loss of Redis's data ends the problems of queues, but not these.
         entries = [entry for entry in self.entries if not entry.alert.queue]
         endings = [ending for ending in self.endings if not any(ending.name[1:2])]
-        return Ledger(entries[:_MAX_GENERAL], endings[:_MAX_GENERAL])
+        return AlertState(entries[:_MAX_GENERAL], endings[:_MAX_GENERAL])
 
     def due(self, now: float) -> dict[int, list[Entry]]:
         """Returns the entries to send now to each URL, keyed by the URL's position in ``alerts.to``."""
