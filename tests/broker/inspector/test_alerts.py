@@ -253,7 +253,7 @@ def test_another_daemon_takes_over_from_a_leader_that_hangs(bench):
 
 
 @pytest.mark.parametrize(
-    ("names", "backup_sender"), [("a-1 a-2 b-1 b-2", "b-1"), ("a-1 a-2", "a-2"), ("a-1", "")]
+    ("names", "backup_leader"), [("a-1 a-2 b-1 b-2", "b-1"), ("a-1 a-2", "a-2"), ("a-1", "")]
 )
 def test_the_backup_leader_is_on_another_host_if_there_is_one(names, backup_leader):
     assert Shared(0, "a-1", daemons=dict.fromkeys(names.split(), (0, []))).backup_leader == backup_leader

@@ -130,7 +130,7 @@ def test_the_leader_reports_an_outage_and_one_backup_leader_repeats_it_much_late
     daemons = [watched() for _ in range(3)]
     for one in daemons * 2:
         one.run()
-    assert sorted(one.memory["role"] for one in daemons) == ["backup", "other", "leader"]
+    assert sorted(one.memory["role"] for one in daemons) == ["backup", "leader", "other"]
 
     def run_all(passes, url):
         for one in daemons:
