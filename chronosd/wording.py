@@ -14,6 +14,8 @@ from typing import Any
 
 import orjson
 
+NOT_UTF_8 = "is not valid UTF-8; save it as UTF-8"
+
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]|[\ud800-\udfff]")
 
 

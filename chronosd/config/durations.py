@@ -11,8 +11,6 @@ import math
 import re
 from datetime import timedelta
 
-import durationpy
-
 DURATION_EXPECTED = "must be a duration such as 250ms, 90s, 1h30m or 7d, or a number of seconds"
 SIZE_EXPECTED = "must be a size such as 64KiB, 512MiB or 2GB, or a number of bytes"
 
@@ -33,6 +31,9 @@ _TIME_UNITS = {
     }.items()
     for spelling in (unit, *words, *(f"{word}s" for word in words))
 } | {"µs": "us", "μs": "us"}
+_NANOSECONDS = {"ns": 1, "us": 10**3, "ms": 10**6} | {
+    unit: seconds * 10**9 for unit, seconds in {"s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}.items()
+}
 _SIZE_UNITS = {"b": 1, "byte": 1, "bytes": 1} | {
     prefix + suffix: base**power
     for power, prefix in enumerate("kmgt", start=1)
@@ -107,18 +108,17 @@ def parse_duration(value: str | float | timedelta) -> float:
 
 
 def _sum_of_terms(text: str) -> float:
-    # durationpy has other units (mm is 30 days), so it only does the arithmetic.
-    terms = "-" if text[0] == "-" else ""
+    sign, total_ns = -1 if text[0] == "-" else 1, 0.0
     for number, word in _TERM.findall(text):
         unit = time_unit(word)
         if unit is None:
             is_calendar = word == "M" or word.lower().startswith(("mo", "y"))
             hint = "; write m for minutes, and months or years as days" if is_calendar else ""
             raise AmountError(DURATION_EXPECTED + hint, text)
-        terms += number + unit
+        total_ns += float(number) * _NANOSECONDS[unit]
     try:
-        return float(durationpy.from_str(terms).total_seconds())
-    except (ValueError, OverflowError):  # beyond timedelta's range
+        return timedelta(microseconds=sign * total_ns / 1000).total_seconds()
+    except OverflowError:  # beyond timedelta's range
         raise AmountError(DURATION_EXPECTED, text) from None
 
 
@@ -164,7 +164,6 @@ def format_duration(seconds: float) -> str:
 
 
 def _format_time(total_us: int) -> str:
-    # not durationpy's to_str, which before 0.12 keeps only six digits of the seconds
     whole_s, fraction_us = divmod(total_us, 1_000_000)
     if whole_s:
         seconds = f"{whole_s % 60}.{fraction_us:06}".rstrip("0").rstrip(".")

@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
 from chronosd.errors import ConfigError
-from chronosd.wording import did_you_mean
+from chronosd.wording import NOT_UTF_8, did_you_mean
 
 SCHEMES = (
     "redis",
@@ -349,11 +349,12 @@ def read_password(path: str | Path) -> str:
     """Reads a password from a file. Raises ConfigError if it is unreadable, empty, or has several lines."""
     try:
         content = Path(path).read_text(encoding="utf-8-sig")
-    except (OSError, UnicodeError) as error:
+    except UnicodeError:
+        raise ConfigError([f"{path} {NOT_UTF_8}"]) from None
+    except OSError as error:
         from chronosd.config.sandbox import hidden_hint  # imported late, because only this error needs it
 
-        reason = f"{error.strerror}{hidden_hint(path)}" if isinstance(error, OSError) else "not UTF-8 text"
-        raise ConfigError([f"cannot read {path}: {reason}"]) from None
+        raise ConfigError([f"cannot read {path}: {error.strerror}{hidden_hint(path)}"]) from None
     password, _, rest = content.partition("\n")
     if not password or rest.strip():
         raise ConfigError([f"{path} must contain only the password, on a single line"])

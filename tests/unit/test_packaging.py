@@ -45,7 +45,6 @@ def requirements(*extras):
         "structlog==24.4.0",
         "tzdata==2020.1",
         "cronsim==2.6",
-        "durationpy==0.9",
         "hiredis==2.2.3",
         "psutil==5.9.5",
         "starlette==0.27.0",

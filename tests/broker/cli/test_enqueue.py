@@ -37,7 +37,7 @@ def enqueue(bench, bench_url, capsys, monkeypatch):
         ('\ufeff{"a": "ü"}', [{"a": "ü"}]),
         ('\ufeff\n{\r\n  "a": 1\r\n}\r\n', [{"a": 1}]),
         ('[\n{"a": 1}\n]', [[{"a": 1}]]),
-        ('\ufeff{"a": 1}\r\n \r\n\ufeff["x\u2028y"]\r3', [{"a": 1}, ["x\u2028y"], 3]),
+        ('\ufeff{"a": 1}\r\n \r\n["x\u2028y"]\r3', [{"a": 1}, ["x\u2028y"], 3]),
     ],
 )
 def test_a_document_is_one_task_and_json_lines_are_one_each(enqueue, text, stored):
@@ -63,10 +63,11 @@ MISTAKES = {
     "line 1202 column 7": LINES + b'\n{"n": }\n{}',
     "line 1 column 8": b'{"n": 1\n' + LINES,
     "line 1201: args[0]": LINES + b"[NaN]",
-    "line 1201: the input is not UTF-8": LINES + b'"\xfc"',
+    "line 1201: the input is not valid UTF-8; save it as UTF-8": LINES + b'"\xfc"',
     "line 4 column 1": b'\n{\n"a":\n}',
     "remove comments": b"# users\n" + LINES,
-    "UTF-16": "{}\n{}".encode("utf-16"),
+    "BOM": "\ufeff{}\n\ufeff{}".encode(),
+    "line 1: the input is not valid UTF-8; save it as UTF-8": "{}\n{}".encode("utf-16"),
     "one value per line": b"{},\n{},\n",
 }
 

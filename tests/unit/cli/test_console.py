@@ -26,7 +26,7 @@ def users(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def add(monkeypatch: pytest.MonkeyPatch, password: str, *words: str) -> int:
-    monkeypatch.setattr("sys.stdin", io.StringIO(f"{password}\n"))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(f"{password}\n".encode())))
     return main(["console", "add-user", *words])
 
 
@@ -49,13 +49,13 @@ def test_a_user_who_is_removed_while_a_password_is_typed_stays_removed(
     users: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # add-user wrote back the users that it had read before it asked: bob could log in again.
-    class Typing(io.StringIO):
-        def readline(self, size: int = -1) -> str:
+    class Typing(io.BytesIO):
+        def readline(self, size: int = -1) -> bytes:
             assert main(["console", "remove-user", "bob"]) == 0
-            return "correct horse\n"
+            return b"correct horse\n"
 
     assert add(monkeypatch, "battery staple", "bob") == 0
-    monkeypatch.setattr("sys.stdin", Typing())
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(Typing()))
     assert main(["console", "add-user", "anna"]) == 0
     assert list(read_users(users)[0]) == ["anna"]
 
@@ -102,3 +102,30 @@ def test_a_file_that_root_shares_with_the_daemon_s_group_stays_so(users, monkeyp
     assert add(monkeypatch, "correct horse", "anna") == 0
     status = users.stat()
     assert (status.st_uid, status.st_gid, status.st_mode & 0o777) == (0, 12346, 0o640)
+
+
+@pytest.mark.parametrize("command", ["add-user anna --proxy", "remove-user bob", "users"])
+@pytest.mark.parametrize(("encoding", "line"), [("cp1252", 2), ("utf-16", 1)])
+def test_a_file_in_another_encoding_is_reported_and_left_unchanged(users, capsys, command, encoding, line):
+    content = "bob read -\r\njürgen read -\r\n".encode(encoding)
+    users.touch(0o600)
+    users.write_bytes(content)
+    assert main(["console", *command.split()]) == 78
+    assert f"{users}:{line}: is not valid UTF-8; save it as UTF-8" in capsys.readouterr().err
+    assert users.read_bytes() == content
+
+
+def test_a_file_with_a_byte_order_mark_and_crlf_keeps_its_users_and_comments(users):
+    users.touch(0o600)
+    users.write_bytes("# Büro\r\njürgen read -\r\n".encode("utf-8-sig"))
+    assert main(["console", "add-user", "anna", "--proxy"]) == 0
+    assert users.read_bytes() == "# Büro\njürgen read -\nanna read -\n".encode()
+
+
+def test_a_password_on_stdin_is_utf_8_with_or_without_a_byte_order_mark(users, monkeypatch, capsys):
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO("süßes Pferd\n".encode("cp1252"))))
+    assert main(["console", "add-user", "anna"]) == 2
+    assert "the password on stdin is not valid UTF-8" in capsys.readouterr().err
+    assert not users.exists()
+    assert add(monkeypatch, "\ufeffsüßes Pferd\r", "anna") == 0
+    assert is_password(read_users(users)[0]["anna"], "süßes Pferd")

@@ -20,6 +20,9 @@ from chronosd.config.durations import format_duration, format_size, parse_durati
         ("1d2h3m4.5s", 93_784.5),
         ("1.5h", 5400.0),
         (".5s", 0.5),
+        ("2w", 1_209_600.0),
+        ("1400ns", 0.000001),
+        ("400ns 400ns", 0.000001),
         ("250us", 0.00025),
         ("250µs", 0.00025),
         ("250μs", 0.00025),
@@ -58,7 +61,6 @@ def test_what_is_no_duration_is_refused_with_one_sentence(text: object) -> None:
 
 
 def test_months_and_years_are_refused_because_their_length_varies() -> None:
-    """durationpy reads ``mm`` as thirty days, one letter away from a minute."""
     for unit in ("M", "month", "mm", "y"):
         with pytest.raises(ValueError):
             parse_duration(f"1{unit}")

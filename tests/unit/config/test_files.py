@@ -87,9 +87,11 @@ def test_what_is_no_readable_file_is_one_line(tmp_path: Path) -> None:
 def test_what_is_no_utf_8_text_is_one_line_with_its_place(tmp_path: Path) -> None:
     path = tmp_path / "chronos.yaml"
     path.write_bytes("queues: [a]\nname: é\n".encode("latin-1"))
-    assert one_line(path) == "2:7: is not valid UTF-8 (byte 0xe9)"
+    assert one_line(path) == "2:7: is not valid UTF-8; save it as UTF-8"
+    path.write_bytes(b"\xef\xbb\xbf" + "name: é\n".encode("cp1252"))
+    assert one_line(path) == "1:7: is not valid UTF-8; save it as UTF-8"
     path.write_bytes(MINIMAL.encode("utf-16"))
-    assert one_line(path) == "1:1: the file is encoded as UTF-16; save it as UTF-8"
+    assert one_line(path) == "1:1: is not valid UTF-8; save it as UTF-8"
     path.write_bytes(MINIMAL.encode() + b"name: a\0b\n")
     assert one_line(path) == "3:8: control character U+0000; remove it"
 

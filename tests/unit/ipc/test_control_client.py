@@ -79,3 +79,10 @@ def test_a_daemon_that_dies_while_it_answers_is_reported_as_that(tmp_path: Path)
         with pytest.raises(NoDaemon, match="exited before responding"):
             ControlClient(None, None, (place,)).ask("status")
         daemon.join()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "cp1252"])
+def test_an_invalid_file_still_locates_its_daemon(tmp_path: Path, encoding: str) -> None:
+    file = tmp_path / "chronos.yaml"
+    file.write_bytes(f"control_socket: {tmp_path}/own.sock\r\nqueues: [ # Büro\r\n".encode(encoding))
+    assert ControlClient.find(str(file)).own == tmp_path / "own.sock"
