@@ -150,7 +150,7 @@ def test_what_is_ordered_while_it_waits_is_done_at_once(worker: MakeWorker, orde
         wait_until(lambda: one.ids(State.ARCHIVED, "other") == {"s"})
     else:
         one.redis.xclaim(other.stream, GROUP, "elsewhere", 0, [row.entry])
-        one.link.send({"t": "lost", "entries": entries})
+        one.link.send({"t": "lost", "entries": entries, "fresh": False})
         wait_until(lambda: one.count(Cell.LEASES_LOST) == 1)
     runs_others(one)
     assert "s" not in one.ledger.starts()

@@ -86,7 +86,9 @@ def test_a_lost_lease_cancels_an_async_handler_and_drops_its_result(worker: Make
     wait_until(lambda: one.rows(RowState.RUNNING))
     (entry,) = take_over(one, RowState.RUNNING)
     before = one.hash(task_id)
-    one.link.send({"t": "lost", "entries": [["default", entry], ["default", "1-1"], ["nowhere", entry]]})
+    one.link.send(
+        {"t": "lost", "entries": [["default", entry], ["default", "1-1"], ["nowhere", entry]], "fresh": False}
+    )
     wait_until(lambda: one.ledger.entries("cancelled"))
     wait_until(lambda: one.rows() == [])
     probe = one.enqueue("tick")
@@ -106,7 +108,7 @@ def test_a_lost_lease_drops_the_result_of_a_sync_handler(worker: MakeWorker) -> 
     task_id = one.enqueue("thread", {"fail": True}, max_retry=0)
     wait_until(one.ledger.starts)  # its slot is also RUNNING while the arguments are validated
     (entry,) = take_over(one, RowState.RUNNING)
-    one.link.send({"t": "lost", "entries": [["default", entry]]})
+    one.link.send({"t": "lost", "entries": [["default", entry]], "fresh": False})
     wait_until(lambda: one.count(Cell.LEASES_LOST) == 1, what=one.log_tail())
     end_it(one)
     wait_until(lambda: one.ledger.ends()[task_id])
