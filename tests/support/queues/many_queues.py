@@ -32,10 +32,10 @@ class ManyQueues:
     def send(self, *commands: Command[Any]) -> list[Any]:
         return self.runner.drive(send_all(commands))
 
-    def announce(self, name: str = DAEMON, **options: Any) -> None:
+    def announce(self, name: str = DAEMON) -> None:
         """Announces a daemon that serves all queues. The announcement lasts an hour, for busy machines."""
         key, limits = self.namespace.daemons, dict.fromkeys(self.names)
-        self.send(server.announce(self.namespace, name, 30, self.names, limits=limits, **options))
+        self.send(server.announce(self.namespace, name, 30, self.names, limits=limits))
         (members,) = self.send(redis_command("ZRANGE", key, 0, -1))
         self.send(*(redis_command("ZADD", key, time.time() + 3600, member) for member in members))
 

@@ -1,0 +1,41 @@
+"""The intended differences from the previous release: one row for each row of the table in upgrading.md."""
+
+from typing import NamedTuple
+
+
+class Change(NamedTuple):
+    step: str
+    """The first cell of its row in upgrading.md."""
+    declared: tuple[str, ...] = ()
+    """Regular expressions for the lines that `surface.breaks` reports for declared.txt."""
+    observed: tuple[str, ...] = ()
+    """The same for observed.txt. A change of behaviour may have no such line in either file."""
+
+
+CHANGES = (
+    Change(
+        "use `TaskDetails.evidence`, or `evidence` in `task show --json`",
+        declared=(r"gone: python chronosd\.inspector\.TaskDetails\.evidence",),
+        observed=(r"gone: run task show \w+ --json: \.evidence\b.*",),
+    ),
+    Change(
+        "use a second name that 1.3.0 kept for earlier programs",
+        declared=(
+            r"gone: python chronosd\.inspector\.Cancellation\.RESTLESS",
+            r"gone: command chronosd queue purge takes --keep-sleeping alone",
+        ),
+        observed=(
+            r"gone: run (status --json: |top --once --json: \.daemon)\.steps\b.*",
+            r"gone: run doctor --deep --json: \.sound",
+            r"gone: run check --json: \.meaning\.at once",
+        ),
+    ),
+    Change(
+        "query `chronos_loop_age_seconds` by a loop's second name",
+        observed=(
+            r"gone: metric chronos_loop_age_seconds has loop=(groundwork|recovery|names|strays|cancels|gauges)",
+        ),
+    ),
+    Change("rely on the alert `old-daemon`"),
+    Change("use `django`, and name `QUEUE.high` or `QUEUE.low` in code, commands or queries"),
+)
