@@ -33,7 +33,8 @@ CHANGES = (
     Change(
         "query `chronos_loop_age_seconds` by a loop's second name",
         observed=(
-            r"gone: metric chronos_loop_age_seconds has loop=(groundwork|recovery|names|strays|cancels|gauges)",
+            r"gone: metric chronos_loop_age_seconds has loop="
+            r"(groundwork|recovery|names|strays|cancels|gauges)",
         ),
     ),
     Change("rely on the alert `old-daemon`"),

@@ -14,8 +14,7 @@ from packaging.requirements import Requirement
 from packaging.version import Version
 
 from chronosd.cli.files import FILES
-from tests.releases import RELEASES
-from tests.releases.surface import recorded
+from tests.releases import RECORDINGS, RELEASES
 from tests.support.daemons.daemon import ROOT
 from tests.support.waiting import LONG_S
 
@@ -24,7 +23,7 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_pip_sees_a_newer_version_than_the_release(release):
-    (version,) = recorded(release, "version")
+    version = (RECORDINGS / release / "version.txt").read_text().strip()
     assert Version(PYPROJECT["project"]["version"]) > Version(version)
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from chronosd.broker.commands import Command, Operation, by_name, call, redis_command, send_all, text
@@ -33,12 +34,10 @@ class Location(NamedTuple):
 
 def first_locations(queue: QueueKeys) -> Operation[list[Location]]:
     """Reads the first few locations in a queue's stream, and in each of its sets. Raises BrokerError."""
-    entries, *sets = yield from send_all(
-        [
-            redis_command("XRANGE", queue.stream, "-", "+", "COUNT", _AT_ONCE),
-            *(redis_command("ZRANGE", queue.set_of(s), 0, _AT_ONCE - 1, "WITHSCORES") for s in SET_STATES),
-        ]
-    )
+    reads: list[Command[Any]] = [redis_command("XRANGE", queue.stream, "-", "+", "COUNT", _AT_ONCE)]
+    for state in SET_STATES:
+        reads.append(redis_command("ZRANGE", queue.set_of(state), 0, _AT_ONCE - 1, "WITHSCORES"))
+    entries, *sets = yield from send_all(reads)
     found = [
         Location(text(by_name(fields).get("task_id")), State.PENDING, text(at)) for at, fields in entries
     ]
@@ -68,13 +67,9 @@ def store_moved(source: QueueKeys, target: QueueKeys, at: Location, fields: dict
         message = replace(decode(fields.get(Field.MSG, b"")), queue=target.name)
         fields = fields | {Field.MSG: encode(message, at.state)}
     receipt = target.receipt(f"{source.name} {at.task_id} {at.position}")
-    keys = [target.stream, target.task(at.task_id), receipt]
-    if at.state is not State.PENDING:
-        keys.append(target.set_of(at.state))
-    args = [target.task_prefix, at.task_id, _RECEIPT_MS, at.position]
-    return call(
-        "store_moved", tuple(keys), [*args, *(word for item in fields.items() for word in item)], bool
-    )
+    key, score = (target.stream, "") if at.state is State.PENDING else (target.set_of(at.state), at.position)
+    args = [target.task_prefix, at.task_id, _RECEIPT_MS, score, *chain.from_iterable(fields.items())]
+    return call("store_moved", (key, target.task(at.task_id), receipt), args, bool)
 
 
 def _deletion(queue: QueueKeys, at: Location) -> Iterator[Command[Any]]:

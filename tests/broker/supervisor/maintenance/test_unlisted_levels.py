@@ -1,9 +1,11 @@
 """The tasks of a priority level that a Django project does not list are moved to the level's queue."""
 
+from itertools import count
 from pathlib import Path
 
 import pytest
 
+from chronosd import Client, Inspector
 from chronosd.broker import server
 from chronosd.broker.keys import GROUP
 from chronosd.broker.tasks import limits
@@ -117,3 +119,22 @@ def test_an_undecodable_task_is_moved_and_an_entry_without_a_task_is_dropped(ben
 def test_a_level_with_a_stored_schedule_stays_registered(bench, level, client):
     client.schedule("hourly", "job", every="1h", queue="q.high")
     assert "q.high" in sweep(bench)
+
+
+def test_tasks_move_between_the_nodes_of_a_cluster(cluster, namespace):
+    names = (f"q{number}" for number in count())
+    name = next(n for n in names if cluster.primary_of(f"{{{n}}}") != cluster.primary_of(f"{{{n}.low}}"))
+    config = parse(f"django: mysite.settings\nqueues: [{name}]", source="chronos.yaml", base=Path("/srv/app"))
+    with (
+        Client(cluster.url, namespace=namespace, timeout=LONG_S) as client,
+        Inspector(cluster.url, namespace=namespace, timeout=LONG_S) as inspector,
+    ):
+        ids = [client.enqueue("job", queue=f"{name}.low", delay=delay).id for delay in (0, 3600)]
+        work = UnlistedLevels(client.core.namespace, lambda: config)
+        for _ in ("move", "unregister"):
+            assert client.core.drive(work.run_once()).errors == {}
+        assert f"{name}.low" not in inspector.queue_names()
+        assert [inspector.show_task(name, task_id).state for task_id in ids] == [
+            State.PENDING,
+            State.SCHEDULED,
+        ]

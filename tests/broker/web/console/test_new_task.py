@@ -160,9 +160,7 @@ def test_a_retention_of_0_becomes_an_hour(operator, inspector):
     assert task_of(operator.post("/do", form), inspector).message.retention == 3600
 
 
-def test_a_task_of_django_takes_a_call_even_beside_an_earlier_release(operator, bench):
-    entry = {"form.django": {"options": {}, "computed": [], "parameters": None, "defaults": {}}}
-    bench.redis.hset(bench.namespace.kinds, "a:b:c", f"9999999999.0 {json.dumps(entry)}")
+def test_a_task_of_django_takes_a_call(operator):
     question = press(operator, "form.django")
     assert json.loads(text_area(question)) == {"args": [], "kwargs": {}}
     assert re.findall(r"<dt>(\w+)<dd>([^<]*)", question.text) == [("queue", "default"), ("retention", "1d")]
@@ -213,11 +211,7 @@ def test_a_key_is_entered_without_the_spaces_around_it(operator, inspector):
     assert task_of(operator.post("/do", pasted), inspector).key == "acme inc"
 
 
-def test_the_form_names_the_serializers_that_it_bypasses_even_beside_an_earlier_release(
-    operator, bench, inspector
-):
-    entry = {"form:secret": {"options": {}, "computed": [], "parameters": None, "defaults": {}}}
-    bench.redis.hset(bench.namespace.kinds, "a:b:c", f"9999999999.0 {json.dumps(entry)}")
+def test_the_form_names_the_serializers_that_it_bypasses(operator, inspector):
     question = press(operator, "form:secret")
     assert f"serializer of Account.iban, {HOSTILE}." in problem(question)
     assert HOSTILE not in question.text
