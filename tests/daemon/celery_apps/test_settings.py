@@ -1,6 +1,7 @@
 """No setting of Celery is ignored in silence."""
 
 import pytest
+import redis
 
 from tests.support.apps.celery_project import LIFECYCLE
 
@@ -11,7 +12,7 @@ WARNINGS = """
     from chronosd.config.load import parse
     from chronosd.contrib.celery import ignored
 
-    os.environ.update(STAGE="blue", SET="redis://localhost/0")
+    os.environ.update(SET="redis://localhost/0")
 
     def warnings(settings, keys):
         own = Celery(set_as_current=False)
@@ -32,9 +33,6 @@ STAGING = {"broker_url": "redis://:hunter2@localhost/1"}
 PRIORITY = {"broker_url": "redis://", "task_routes": {"shop.add": {"priority": 3}}}
 
 CASES = [  # the settings, keys that do not replace them, how the warning begins, and keys that do
-    (options(global_keyprefix="staging:"), "", "global_keyprefix", "namespace: shop-staging"),
-    (options(global_keyprefix="staging:"), "namespace: shop", "global_keyprefix", "namespace: ${STAGE}"),
-    (options(queue_name_prefix="qa-"), "", "queue_name_prefix", "namespace: qa"),
     (options(queue_order_strategy="priority"), WEIGHTS, "queue_order", f"{WEIGHTS}\nstrict_priority: true"),
     (options(queue_order_strategy="sorted"), "strict_priority: true", "queue_order", "queues: [celery]"),
     (options(priority_steps=[0, 1]), "", "priority_steps", POOL),
@@ -90,10 +88,34 @@ def test_only_settings_whose_effect_is_lost_have_a_warning_also_under_their_old_
 
 @pytest.mark.slow
 def test_a_daemon_logs_the_warning_and_runs(project):
-    one = project(settings=options(global_keyprefix="staging:"), **LIFECYCLE).start()
+    one = project(settings={"worker_direct": True}, **LIFECYCLE).start()
     assert one.script("found = outcome(add.delay(1, 2))") == ["SUCCESS", 3]
     (record,) = one.log_records("adapter warning")
-    assert "global_keyprefix is ignored" in record["warning"]
+    assert "worker_direct is ignored" in record["warning"]
+
+
+@pytest.mark.parametrize("option", ["global_keyprefix", "queue_name_prefix"])
+def test_a_prefix_is_an_error_until_the_file_sets_a_namespace(project, fresh_server, option):
+    one = project(settings=options(**{option: "staging:"}), redis_url=fresh_server.url)
+    one.write_config({"namespace": None})
+    for command in ("check", "run"):
+        ended = one.run_command(command)
+        assert ended.returncode == 78
+        assert f"{option} does not apply" in ended.stdout + ended.stderr
+    errors = one.script("found = error_of(add.delay, 1, 2), error_of(app.control.purge)")
+    assert [error.startswith("ConfigError") and "`namespace: " in error for error in errors] == [True] * 2
+    with redis.Redis.from_url(fresh_server.url) as server:
+        assert server.xlen("chronos:{celery}:stream") == 0
+        one.write_config({"namespace": "chronos"})
+        assert [warning for warning in one.check_warnings() if option in warning] == []
+        one.script("add.delay(1, 2)")
+        assert server.xlen("chronos:{celery}:stream") == 1
+
+
+def test_a_producer_with_a_prefix_but_without_the_file_sends_nothing(project, fresh_server):
+    one = project(settings=options(global_keyprefix="staging:"), env={"CHRONOSD_REDIS_URL": fresh_server.url})
+    one.config_path.unlink()
+    assert "global_keyprefix does not apply" in one.script("found = error_of(add.delay, 1, 2)")
 
 
 def test_an_application_s_control_command_has_a_warning_and_raises_unless_it_is_dropped(project):
