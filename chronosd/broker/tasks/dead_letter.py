@@ -124,7 +124,8 @@ class DeadLetters:
                     )
                 case Archived(message=Message() as known):
                     facts = (known.kind, known.last_err, known.payload, known.retried, transition.crashes)
-                    transition = replace(transition, follow=self.following(queue, transition.task_id, *facts))
+                    more = self.following(queue, transition.task_id, *facts)
+                    transition = replace(transition, follow=(*transition.follow, *more))
                 case Archived():
                     error = str(transition.fields.get(Field.ERROR, ""))
                     more = self.following(
