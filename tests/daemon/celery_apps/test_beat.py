@@ -212,23 +212,65 @@ def test_a_burst_has_no_beat_and_a_reload_can_switch_it_off(hosts_with):
         assert beat_of(one) is None
 
 
-@pytest.mark.slow
-def test_a_stage_whose_schedule_does_not_run_says_so_until_it_has_its_own_name(hosts_with):
+BILLING = """
+@app.task
+def charge():
+    note("charge")
+
+app.conf.beat_schedule = {"often": {"task": "shop.charge", "schedule": 0.5, "options": {"queue": "billing"}}}
+"""
+NEXT_RELEASE = """
+@app.task
+def added(): ...
+
+app.conf.beat_schedule = {"new": {"task": "shop.added", "schedule": DAY}}
+"""
+
+
+@pytest.mark.slow(in_gate=True)
+def test_another_application_with_the_same_name_is_refused_but_another_release_is_not(hosts_with):
     with hosts_with(IN_SETTINGS, 3) as hosts:
-        leader, same_stage, staging = hosts.daemons
-        same_stage.write_config({"beat": True, "queues": ["gpu"], "workers": 1})
-        staging.write_config({"beat": True, "queues": ["staging"], "workers": 1})
-        staging.write_settings(began_at=time.time(), task_default_queue="staging")
+        leader, release, billing = hosts.daemons
+        release.write_program(PROGRAM + NEXT_RELEASE)
+        release.write_config({"beat": True, "queues": ["gpu"], "workers": 1})
+        billing.write_program(BILLING)
+        billing.write_config({"beat": True, "queues": ["billing"], "workers": 1})
         leader.start()
         wait_until(lambda: beat_of(leader)["is_leader"])
-        same_stage.start()
-        wait_until(lambda: beat_of(same_stage)["leader"])
+        release.start()
+        wait_until(lambda: beat_of(release)["leader"])
+        billing.start()
+        wait_until(lambda: billing.returncode is not None)
+        assert billing.returncode == 78
+        (line,) = billing.log_records("cannot start")
+        assert "none of its tasks; give each application its own name" in line["error"]
+        assert beat_of(leader)["error"] == beat_of(release)["error"] == ""
+        assert not beat_of(release)["is_leader"]
+
+        billing.write_program(BILLING + "app.main = 'billing'")
+        billing.start()
+        wait_until(lambda: billing.ledger.entries("charge"))
+        hosts.check()
+
+
+@pytest.mark.slow
+def test_a_clash_after_a_reload_is_reported_until_the_stage_has_its_own_name(hosts_with):
+    with hosts_with(IN_SETTINGS, 2) as hosts:
+        leader, staging = hosts.daemons
+        leader.start()
+        wait_until(lambda: beat_of(leader)["is_leader"])
+        staging.write_config({"beat": True, "queues": ["staging"], "workers": 1})
         staging.start()
+        wait_until(lambda: beat_of(staging)["leader"])
+        staging.write_settings(began_at=time.time(), task_default_queue="staging")
+        staging.redeploy()
         wait_until(lambda: beat_of(staging)["error"])
         doctor = staging.run_command("doctor")
         assert (doctor.returncode, "`namespace`" in doctor.stdout) == (1, True), doctor.stdout
-        assert [line["level"] for line in staging.log_records("beat is led by another stage")] == ["error"]
-        assert beat_of(leader)["error"] == beat_of(same_stage)["error"] == ""
+        assert [line["level"] for line in staging.log_records("beat is led by another deployment")] == [
+            "error"
+        ]
+        assert beat_of(leader)["error"] == ""
         assert not staging.ledger.entries("tick")
 
         staging.write_program(PROGRAM + IN_SETTINGS + "app.main = 'staging'")
