@@ -10,6 +10,7 @@ of the application, such as staging or production. The entry point is `plan.plan
     document      holds the new file's keys and the notes for the user, and writes the YAML
     address       chooses the keys ``redis`` and ``namespace``
     workers       chooses the queues and pools
-    advice        says what to do about the flags that no key replaces
+    required      refuses the flags that change what runs, until the application has their settings
+    advice        says what to do about the other flags that no key replaces
     plan          puts the file together, and validates it
 """

@@ -190,7 +190,7 @@ def test_the_directory_is_that_of_celery(app):
 def test_the_printed_lines_set_the_time_limits_that_celery_reads_from_the_flags(app):
     command = f"{WORKER} --time-limit 1e3 --soft-time-limit .5"
     with_flags = ask_celery(app, command)
-    lines = re.findall(r"main\.conf\.task_.*", app.init(command)[1])
+    lines = re.findall(r"main\.conf\.task_.*", app.refusal(command))
     app.configure("\n".join([OVERRIDDEN, *lines]), **SETTINGS["settings"])
     assert ask_celery(app, WORKER) == with_flags
 
