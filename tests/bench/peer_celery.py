@@ -48,7 +48,7 @@ WORKLOADS = {
     "celery-gevent": (
         replace(_WAITING, wait_s=0.5),
         (
-            f"{OURS} workers=1 concurrency=500 worker_pool=gevent greenlets=true",
+            f"{OURS} workers=1 concurrency=500 worker_pool=gevent",
             "celery pool=gevent concurrency=500",
             "celery pool=gevent concurrency=500 prefetch-multiplier=64",
         ),

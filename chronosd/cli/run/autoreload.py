@@ -168,4 +168,5 @@ def _load_problems(config_file: Path) -> Sequence[str]:
         config = load(config_file)
     except ConfigError as error:
         return error.problems
-    return import_all(config, config.reload_timeout).problems
+    _, report = import_all(config, config.reload_timeout)
+    return report.problems

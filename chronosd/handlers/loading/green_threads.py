@@ -46,7 +46,8 @@ def patch_if_green(config: Config) -> bool:
     try:
         from gevent import monkey
     except ImportError as error:
-        raise ConfigError([f"{config.where('greenlets')}: greenlets: needs gevent: {error}"]) from None
+        text = f"the pool gevent needs the package gevent ({error}); install it, or set `greenlets: false`"
+        raise ConfigError([f"{config.where('worker_pool')}: worker_pool: {text}"]) from None
     monkey.patch_all()
     return True
 
@@ -90,6 +91,9 @@ def check_threads(config: Config, handlers: Iterable[Handler], *, has_started: b
 def _remedy(config: Config, library: str) -> str:
     if library != "gevent" or config.adapted is None:
         return _REMEDY
-    if all(pool.worker_pool in (None, "gevent") for pool in pools_of(config.with_all_pools()).values()):
-        return "set `worker_pool: gevent` and `greenlets: true`"
-    return f"{_REMEDY}; a pool with `worker_pool: gevent` and `greenlets: true` patches its own workers"
+    pools = pools_of(config.with_all_pools()).values()
+    if all(pool.worker_pool == "gevent" for pool in pools) and not all(pool.is_green for pool in pools):
+        return "remove `greenlets: false`"
+    if len(pools) == 1:
+        return "set `worker_pool: gevent`"
+    return f"{_REMEDY}; a pool with `worker_pool: gevent` patches its own workers"

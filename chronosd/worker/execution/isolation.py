@@ -43,3 +43,15 @@ def context_factory(*, is_concurrent: bool = False) -> Callable[[], contextvars.
         return context
 
     return copy
+
+
+def empty_context_factory() -> Callable[[], contextvars.Context]:
+    """Returns a function that creates the context of a new thread, which has no variables except Sentry's.
+
+    Sentry itself passes its scopes, with the tags that the application has set, on to each new thread.
+    """
+    base = contextvars.Context()
+    for variable, value in contextvars.copy_context().items():
+        if type(value).__module__.startswith("sentry_sdk."):
+            base.run(variable.set, value)
+    return base.copy

@@ -181,7 +181,7 @@ time_limit: ContextVar[Callable[[Run], AbstractContextManager[object]]] = Contex
 )
 """Holds a function that an adapter uses as ``with time_limit.get()(run):`` around a task's own code.
 
-With ``greenlets: true``, this starts the task's time limit. Otherwise it does nothing.
+With greenlets, this starts the task's time limit. Otherwise it does nothing.
 """
 
 

@@ -17,13 +17,11 @@ import pytest
 from tests.support.apps.celery_deployment import GREEN, OnChronosd
 from tests.support.waiting import LONG_S, wait_until
 
-NO_OVERLAP = {"overlap_workers": False}
 POOLS = {
-    "without-keys": {"workers": 4},
-    "prefork-with-overlap": {"worker_pool": "prefork", "workers": 4},
-    "prefork": {"worker_pool": "prefork", "workers": 4, **NO_OVERLAP},
-    "solo": {"worker_pool": "solo", "workers": 1, "concurrency": 1, **NO_OVERLAP},
-    "threads": {"worker_pool": "threads", "workers": 1, "concurrency": 4, **NO_OVERLAP},
+    "prefork": {"workers": 4},
+    "prefork-with-overlap": {"workers": 4, "overlap_workers": True},
+    "solo": {"worker_pool": "solo", "workers": 1, "concurrency": 1},
+    "threads": {"worker_pool": "threads", "workers": 1, "concurrency": 4},
     "greenlets": {"workers": 1, "concurrency": 10, **GREEN},
 }
 
@@ -84,7 +82,7 @@ class Faults:
         """The kind of each task that has been sent."""
         self.cut_off = []
         """Tasks that a kill has certainly hit."""
-        self._overlaps = keys.get("overlap_workers", True)
+        self._overlaps = keys.get("overlap_workers", False)
 
     def outcomes(self):
         """Waits until the backend has an outcome for each task."""
@@ -146,7 +144,7 @@ class Faults:
 @pytest.fixture
 def restarted(request, keys):
     """The server that is restarted, if any. It is not Celery's result backend."""
-    return request.getfixturevalue("fresh_server") if "greenlets" in keys else None
+    return request.getfixturevalue("fresh_server") if keys.get("worker_pool") == "gevent" else None
 
 
 @pytest.fixture

@@ -384,8 +384,8 @@ def test_a_stop_that_runs_out_of_time_reports_the_task(deploy):
 
 
 @pytest.mark.slow
-def test_without_the_key_a_time_limit_spares_the_healthy_tasks(deploy, inspector):
-    shop = deploy(greenlets=None, kill_grace="100ms", shutdown_timeout="100ms").start()
+def test_in_threads_a_time_limit_spares_the_healthy_tasks(deploy, inspector):
+    shop = deploy(greenlets=False, kill_grace="100ms", shutdown_timeout="100ms").start()
     shop.script("[started(healthy.apply_async(task_id=f'healthy-{n}')) for n in range(5)]")
     shop.script("limited.apply_async(['never'], task_id='late')")
     wait_until(lambda: shop.log_records("task stuck, worker drains"))
@@ -404,9 +404,8 @@ def test_without_the_key_a_time_limit_spares_the_healthy_tasks(deploy, inspector
     [
         ({}, None),
         ({"greenlets": False}, None),
-        ({"greenlets": None}, "gevent's Timeout, spawn, locks, queues and pools can hang or fail"),
-        ({"greenlets": None, "worker_pool": "eventlet"}, "eventlet's Timeout, spawn"),
-        ({"worker_pool": "threads"}, "`greenlets` has no effect"),
+        ({"worker_pool": "eventlet"}, "eventlet's Timeout, spawn"),
+        ({"worker_pool": "threads", "greenlets": True}, "`greenlets` has no effect"),
     ],
 )
 def test_check_names_what_does_not_work_in_threads(deploy, keys, warning):
@@ -420,13 +419,15 @@ def test_check_says_that_gevent_is_missing_in_a_file_with_other_pools(deploy):
     reports = {"queues": ["reports"], "worker_pool": "prefork", "concurrency": 1}
     keys = {"queues": ["celery", "reports"], "workers": 1, "concurrency": 10, "pools": {"reports": reports}}
     shop.write_config(keys | GREEN)
-    assert "the pool default cannot start, because `greenlets` needs gevent" in str(shop.check_warnings())
+    assert "the pool default cannot start, because their greenlets need gevent" in str(shop.check_warnings())
 
 
 @pytest.mark.slow
 def test_the_remedies_for_an_application_that_patches_itself_work(deploy):
-    shop = deploy(PATCH, greenlets=None)
-    assert "set `worker_pool: gevent` and `greenlets: true`" in shop.run_command("check").stderr
+    shop = deploy(PATCH, worker_pool=None)
+    assert "set `worker_pool: gevent`" in shop.run_command("check").stderr
+    shop.write_config(GREEN | {"greenlets": False})
+    assert "remove `greenlets: false`" in shop.run_command("check").stderr
     keys = {"queues": ["celery", "reports"], "workers": 1, "concurrency": 10} | GREEN
     shop.write_config(keys)
     assert shop.run_command("check").returncode == 0
@@ -453,4 +454,4 @@ def test_init_writes_the_key_for_gevent(deploy):
     shop = deploy()
     shop.config_path.unlink()
     assert shop.run_command("init", "--celery", "celery -A shop worker -P gevent -c 50").returncode == 0
-    assert yaml.safe_load(shop.config_path.read_text())["greenlets"] is True
+    assert yaml.safe_load(shop.config_path.read_text())["worker_pool"] == "gevent"

@@ -36,7 +36,8 @@ def pay():
 
 @pytest.mark.slow
 def test_a_line_has_the_fields_of_filters_and_record_factories(tmp_path, redis_url, namespace):
-    with OnChronosd(tmp_path, PROGRAM, redis_url=redis_url, namespace=namespace) as shop:
+    options = {"redis_url": redis_url, "namespace": namespace, "log": {"root_level": "info"}}
+    with OnChronosd(tmp_path, PROGRAM, **options) as shop:
         shop.start().script("pay.delay()")
         (line,) = wait_until(lambda: shop.log_records("paid"))
         assert [line.get(name) for name in ("request_id", "trace_id", "card")] == ["request", "trace", "***"]

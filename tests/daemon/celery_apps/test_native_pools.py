@@ -56,7 +56,7 @@ def run_ported(one, *args):
     ],
 )
 def test_the_pool_that_check_advises_has_its_own_atexit_functions_and_no_signals(program, keys):
-    keys = KEYS | keys | {"overlap_workers": False}
+    keys = KEYS | keys
     one = program(PROGRAM, **keys)
     (warning,) = one.check_warnings()
     assert "such a pool does not call <lambda>" in warning
@@ -88,7 +88,7 @@ def test_a_pool_does_not_inherit_solo_and_refuses_a_celery_task_until_it_has_the
 
 @slow
 def test_a_pool_that_inherits_prefork_keeps_its_atexit_functions(program):
-    one = program(PROGRAM, worker_pool="prefork", overlap_workers=False, **with_pool(concurrency="auto"))
+    one = program(PROGRAM, **with_pool(concurrency="auto"))
     (warning,) = one.check_warnings()
     assert "add `worker_pool: native`" in warning
     run_ported(one.start())
@@ -98,7 +98,7 @@ def test_a_pool_that_inherits_prefork_keeps_its_atexit_functions(program):
 
 @slow
 def test_a_successor_has_all_slots_unless_its_predecessor_has_run_a_celery_task(program):
-    one = program(PROGRAM, **with_pool(concurrency=1)).start()
+    one = program(PROGRAM, overlap_workers=True, **with_pool(concurrency=1)).start()
     old = run_ported(one, "go")
     one.redeploy()
     assert run_ported(one) != old
@@ -106,6 +106,12 @@ def test_a_successor_has_all_slots_unless_its_predecessor_has_run_a_celery_task(
     one.script("started(legacy.apply_async(['go'], queue='native'))")
     one.redeploy()
     wait_until(lambda: [worker["state"] for worker in one.ask("status")["workers"]] == ["fetching", "quiet"])
+
+
+@slow
+def test_the_only_pool_runs_a_celery_task_although_native_handlers_declare_its_queue(program):
+    one = program(PROGRAM, **KEYS | {"queues": ["native"]}).start()
+    assert one.script("found = outcome(legacy.apply_async(queue='native'))") == ["SUCCESS", True]
 
 
 def test_a_route_to_a_native_pool_is_an_error(program):

@@ -3,8 +3,6 @@
 import pytest
 import redis
 
-from tests.support.apps.celery_project import LIFECYCLE
-
 WARNINGS = """
     import os
     from pathlib import Path
@@ -28,6 +26,7 @@ def options(**values):
 
 
 POOL = "pools: {p: {queues: [b], workers: 2, concurrency: 2, recycle: {max_tasks: 5}}}"
+THREADS = "worker_pool: threads\n"
 WEIGHTS = "queues: {celery: 2, b: 1}"
 STAGING = {"broker_url": "redis://:hunter2@localhost/1"}
 PRIORITY = {"broker_url": "redis://", "task_routes": {"shop.add": {"priority": 3}}}
@@ -40,8 +39,7 @@ CASES = [  # the settings, keys that do not replace them, how the warning begins
     ({"worker_concurrency": 3}, POOL, "worker_concurrency is ignored in the pool default", "workers: 3"),
     ({"worker_max_tasks_per_child": 5}, POOL, "worker_max_tasks", "recycle: {max_tasks: 5}"),
     ({"worker_max_memory_per_child": 9}, "recycle: {max_tasks: 5}", "worker_max", "recycle: {max_memory: 0}"),
-    ({"worker_pool": "threads"}, POOL, "worker_pool", f"{POOL}\nconcurrency: 4"),
-    ({"worker_pool": "solo"}, "", "worker_pool", "workers: 1"),
+    ({"worker_concurrency": 3}, f"{THREADS}workers: 3", "worker_concurrency", f"{THREADS}concurrency: 3"),
     ({"worker_proc_alive_timeout": 99}, "", "worker_proc_alive_timeout", "startup_timeout: 2m"),
     ({"broker_url": "redis://:hunter2@localhost/3"}, "", "broker_url", "redis: redis://localhost/3"),
     (STAGING, "redis: ${URL:-redis://localhost/0}", "broker_url", "redis: ${URL:-redis://127.0.0.1:6379/1}"),
@@ -88,7 +86,7 @@ def test_only_settings_whose_effect_is_lost_have_a_warning_also_under_their_old_
 
 @pytest.mark.slow
 def test_a_daemon_logs_the_warning_and_runs(project):
-    one = project(settings={"worker_direct": True}, **LIFECYCLE).start()
+    one = project(settings={"worker_direct": True}).start()
     assert one.script("found = outcome(add.delay(1, 2))") == ["SUCCESS", 3]
     (record,) = one.log_records("adapter warning")
     assert "worker_direct is ignored" in record["warning"]

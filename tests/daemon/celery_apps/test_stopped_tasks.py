@@ -120,7 +120,7 @@ def test_sentry_is_flushed_before_an_interrupted_worker_exits(project):
 
 @slow
 def test_an_old_worker_s_task_is_reported_after_a_reload(project):
-    one = project(workers=1).start()
+    one = project(workers=1, overlap_workers=True).start()
     one.script("started(hold.apply_async(('never',), task_id='held'))")
     assert one.run_command("reload", "--wait").returncode == 0
     one.script("app.control.revoke('held', terminate=True)")

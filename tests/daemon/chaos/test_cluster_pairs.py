@@ -151,6 +151,7 @@ class Celery(Cell):
 
     def new_daemon(self, name, keys):
         options = {"backend_url": self.backend_url, "more": CELERY_TASKS, "queues": self.fault.queues}
+        keys = {"overlap_workers": True} | keys  # as for the other work
         prefix = {"result_backend_transport_options": {"global_keyprefix": str(self.directory)}}
         return CeleryProject(
             self.directory / name, settings=prefix, **options, **self.connection(), **SETTINGS, **keys

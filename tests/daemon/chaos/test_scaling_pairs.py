@@ -56,7 +56,7 @@ PREFORK = f"""{WORK}
 
 APPLICATIONS = {
     "handlers": (HANDLERS, {"celery": None, "handlers": ["shop"], "lifespan": "shop:lifespan"}),
-    "prefork": (PREFORK, {"worker_pool": "prefork"}),
+    "prefork": (PREFORK, {"overlap_workers": True}),
 }
 
 

@@ -1,4 +1,4 @@
-"""``systemctl reload`` of a Celery application that has both lifecycle keys, and a link to its release."""
+"""``systemctl reload`` of a Celery application with a link to its release."""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -74,7 +74,6 @@ def test_a_reload_outlasts_a_long_task_and_an_outage_and_survives_broken_release
         workers=1,
         concurrency=1,
         worker_pool=pool,
-        overlap_workers=False,
     )
     one.drop_in("library", "Environment=PYTHONPATH=/etc/chronosd/libraries")
     one.start()

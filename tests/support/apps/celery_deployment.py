@@ -22,8 +22,8 @@ from tests.support.paths import CHECKOUT
 from tests.support.processes import children_of, wait_gone
 from tests.support.waiting import wait_until
 
-GREEN = {"worker_pool": "gevent", "greenlets": True, "overlap_workers": False}
-"""The keys of chronos.yaml that ``chronosd init`` writes for Celery's ``-P gevent``."""
+GREEN = {"worker_pool": "gevent"}
+"""The key of chronos.yaml for Celery's ``-P gevent``."""
 
 _PRELUDE = """\
 import json, os, signal, sys, time
@@ -82,7 +82,8 @@ class Deployment(CeleryProject):
     Args:
         program: the source of the module ``shop``. A prelude defines ``app``, ``note`` and ``wait_for_file``.
         workers: the number of processes.
-        threads: if not 0, one process runs that many tasks at once.
+        threads: if not 0, one process runs that many tasks at once. Unless chronos.yaml has the key
+            ``worker_pool``, the application's setting chooses the pool of threads.
         flags: further options of ``celery worker``.
         options: those of `CeleryProject`. Only the daemon reads the keys of chronos.yaml.
     """
@@ -101,8 +102,10 @@ class Deployment(CeleryProject):
     ) -> None:
         keys = {"queues": ["celery"], "workers": workers, "concurrency": threads or None}
         keys["compress_messages"] = True  # as `init` writes it; `CeleryProject` does not compress
+        if threads and "worker_pool" not in options:
+            options["settings"] = {"worker_pool": "threads"} | options.get("settings", {})
         super().__init__(directory, **keys | options)
-        pool = options.get("worker_pool") if options.get("greenlets") else "threads" if threads else "prefork"
+        pool = options.get("worker_pool") or "prefork"  # with prefork, Celery follows the setting
         self._flags = ["-P", pool, "-c", str(threads or workers), *flags]
         self.write_program(program)
 

@@ -25,9 +25,6 @@ from tests.support.waiting import LONG_S, wait_until
 
 TRANSPORT = "chronosd.contrib.celery:Transport"
 
-LIFECYCLE = {"worker_pool": "prefork", "overlap_workers": False}
-"""The keys that ``init`` writes, and that ``check`` expects of an application with signal receivers."""
-
 CELERY_MODULES = ("celery.app.amqp", "celery.app.task", "celery.backends.redis", "celery.canvas")
 """The modules that the fork server preloads. None of them creates a Celery application."""
 

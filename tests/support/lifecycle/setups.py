@@ -16,14 +16,16 @@ class Node:
     pool: str
     size: int = 1
     has_beat: bool = False
+    is_bare: bool = False
+    """Whether the application sets ``worker_pool``, and chronos.yaml has only its required keys."""
 
     @property
     def arguments(self) -> list[str]:
+        limits = [f"--max-tasks-per-child={MAX_TASKS}", f"--max-memory-per-child={MAX_MEMORY_KIB}"]
         return [
             *("worker", "-P", self.pool, "-c", str(self.size), "-Q", self.pool, "-n", f"{self.pool}@%h"),
-            *("-l", "info", "--without-mingle", "--without-gossip"),
-            f"--max-tasks-per-child={MAX_TASKS}",
-            f"--max-memory-per-child={MAX_MEMORY_KIB}",
+            *("--without-mingle", "--without-gossip"),
+            *([] if self.is_bare else ["-l", "info", *limits]),
             *(["-B"] if self.has_beat else []),
         ]
 
@@ -35,7 +37,7 @@ class Setup:
     sets_up_logging: bool = False
     """Whether the probe receives ``setup_logging``. Only one setup does, as that suppresses two signals."""
     has_greenlets: bool = True
-    """Whether to keep the key ``greenlets`` that ``init`` writes. Without it, the daemon runs threads."""
+    """False adds ``greenlets: false``, with which the daemon runs threads."""
 
     @property
     def pool(self) -> str:
@@ -60,4 +62,8 @@ SETUPS = {
     "threads": Setup((Node("threads", 2),)),
     "gevent": Setup((Node("gevent", 2),)),
     "gevent-in-threads": Setup((Node("gevent", 2),), has_greenlets=False),
+    "prefork-bare": Setup((Node("prefork", 2, is_bare=True),)),
+    "solo-bare": Setup((Node("solo", is_bare=True),)),
+    "threads-bare": Setup((Node("threads", 2, is_bare=True),)),
+    "gevent-bare": Setup((Node("gevent", 2, is_bare=True),)),
 }

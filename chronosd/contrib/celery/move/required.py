@@ -16,10 +16,10 @@ from celery.app.utils import HIDDEN_SETTINGS
 from chronosd.config.celery import UNFORKED, WITHOUT_TIME_LIMITS
 from chronosd.config.passwords import mask
 from chronosd.contrib.celery.beat.schedulers import class_named
-from chronosd.contrib.celery.ignored import pool_name
 from chronosd.contrib.celery.move.advice import assignment
 from chronosd.contrib.celery.move.commands import Command
 from chronosd.contrib.celery.move.workers import celery_pool
+from chronosd.contrib.celery.pools import pool_name
 from chronosd.contrib.celery.settings import (
     FLAGS,
     SETTINGS,

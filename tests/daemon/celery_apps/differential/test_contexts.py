@@ -52,14 +52,15 @@ def test_each_task_reads_its_own_cached_value_and_language(deploy, keys, uses_as
     assert found == [["SUCCESS", [[number] * 20, language]] for number, language in calls]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("keys", [GREEN, {"worker_pool": "threads"}], ids=["greenlets", "threads"])
-def test_a_list_that_the_import_has_put_into_a_variable_is_shared(deploy, keys):
+@pytest.mark.parametrize(
+    "keys", [pytest.param(GREEN, marks=pytest.mark.slow), {}], ids=["greenlets", "threads"]
+)
+def test_a_task_starts_without_the_variables_of_the_imports(deploy, keys):
     program = """
         from contextvars import ContextVar
 
         seen = ContextVar("seen")
-        seen.set([])
+        seen.set([0])
 
         @app.task
         def append(number):
@@ -67,5 +68,24 @@ def test_a_list_that_the_import_has_put_into_a_variable_is_shared(deploy, keys):
             return numbers
     """
     side = deploy(program, threads=2, **keys).start()
-    expected = side.differs("tasks inherit the context of the imports", celery=[2], chronosd=[1, 2])
-    assert side.script("outcome(append.delay(1)); found = outcome(append.delay(2))") == ["SUCCESS", expected]
+    assert side.script("outcome(append.delay(1)); found = outcome(append.delay(2))") == ["SUCCESS", [2]]
+
+
+@pytest.mark.slow
+def test_a_task_in_a_thread_keeps_the_tags_that_the_imports_have_given_sentry(deploy):
+    program = """
+        import sentry_sdk
+
+        def keep_tags(event, _hint):
+            note("event", text=event.get("tags", {}).get("region"))
+
+        sentry_sdk.init("http://key@127.0.0.1:1/1", before_send=keep_tags, auto_enabling_integrations=False)
+        sentry_sdk.set_tag("region", "north")
+
+        @app.task
+        def report():
+            sentry_sdk.capture_message("low stock")
+    """
+    side = deploy(program, threads=2).start()
+    side.script("outcome(report.delay())")
+    assert side.notes("event", "-") == ["north"]

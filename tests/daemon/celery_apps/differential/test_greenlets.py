@@ -1,4 +1,4 @@
-"""With ``greenlets: true``, code that uses gevent has the effects of ``celery worker -P gevent``."""
+"""With ``worker_pool: gevent``, code that uses gevent has the effects of ``celery worker -P gevent``."""
 
 import textwrap
 

@@ -1,4 +1,4 @@
-"""The file that ``init --celery`` writes gives an application the lifecycle that it has under Celery.
+"""A daemon gives an application the lifecycle that it has under Celery, with a bare file and with ``init``'s.
 
 `tests.support.lifecycle` describes the method. The tests that run Celery's worker need Celery 5.6 or later.
 """

@@ -18,7 +18,7 @@ def moved(deploy):
     """Starts one worker of a pool."""
 
     def start(program, pool="prefork", flags=(), **options):
-        keys = {"worker_pool": pool, "overlap_workers": False} | options
+        keys = {"worker_pool": pool} | options
         threads = 4 if pool == "threads" else 0
         return deploy(program, threads=threads, flags=["-P", pool, *flags], **keys).start()
 
@@ -37,8 +37,8 @@ def add_one(self, mebibytes=0):
     Path("total").write_text("x" * (total + 1))
     note("added")
 """
-with_and_without_keys = pytest.mark.parametrize(
-    "keys", [{}, {"worker_pool": None, "overlap_workers": None}], ids=["keys", "no keys"]
+with_and_without_overlap = pytest.mark.parametrize(
+    "keys", [{}, {"overlap_workers": True}], ids=["default", "overlap"]
 )
 
 
@@ -48,7 +48,7 @@ def total_after(one, tasks):
 
 
 @slow
-@with_and_without_keys
+@with_and_without_overlap
 def test_one_process_is_a_lock_at_the_memory_limit(moved, keys):
     limit = {"flags": ["--max-memory-per-child", "200000"], "recycle": {"max_memory": "200000KiB"}}
     one = moved(TOTAL, **limit, **keys)
@@ -58,7 +58,7 @@ def test_one_process_is_a_lock_at_the_memory_limit(moved, keys):
 
 
 @slow
-@with_and_without_keys
+@with_and_without_overlap
 def test_one_process_is_a_lock_during_a_deployment(moved, keys):
     one = moved(TOTAL, **keys)
     one.script("started([add_one.delay() for _ in range(5)][0])")

@@ -80,8 +80,7 @@ def test_a_deployment_starts_the_bootsteps_again(deploy):
     one.redeploy()
     wait_until(lambda: one.notes("life", "-").count("ready for celery") == 2)
     start = ["start", "ready for celery"]
-    stop = one.differs("a reload is no restart", celery=["Warm SIGTERM", "stop", "shutdown"], chronosd=[])
-    assert one.notes("life", "-") == [*start, *stop, *start]
+    assert one.notes("life", "-") == [*start, "Warm SIGTERM", "stop", "shutdown", *start]
 
 
 SINGLETON = """
@@ -110,8 +109,8 @@ def test_a_singleton_and_a_metrics_port_survive_a_deployment(deploy, redis_url, 
     if one.is_celery:
         one.send(signal.SIGTERM)
     else:
-        one.redeploy()
-        assert "revision 1, outdated" in one.run_command("status").stdout
+        one.ask("reload")
+        wait_until(lambda: one.ask("status")["reload"]["stage"] == "draining")
     assert one.script("found = only.delay().id") == first
     assert serving_pid(port) == one.ledger.entries("ready")[0].pid
 
