@@ -73,7 +73,7 @@ ROWS = {
     "concurrency": (lambda config: pool_of(config).capacity, capacity),
     "exclude_queues": QUEUES,
     "loglevel": (
-        lambda config: (config.log.root_level or config.log.level).upper(),
+        lambda config: config.root_level.upper(),
         lambda celery, _: logging.getLevelName(min(celery["loglevel"], logging.ERROR)),  # the highest here
     ),
     "max_memory_per_child": (
@@ -84,7 +84,7 @@ ROWS = {
         lambda config: config.recycle.max_tasks,
         lambda celery, _: (celery["max_tasks_per_child"] or 0) * (celery["pool"] == "prefork"),
     ),
-    "pool": (lambda config: config.worker_pool, lambda celery, _: celery["pool"]),
+    "pool": (lambda config: pool_of(config).worker_pool, lambda celery, _: celery["pool"]),
     "pool_start_method": (
         lambda config: config.preload,
         lambda celery, _: celery["pool_start_method"] != "spawn",
