@@ -39,4 +39,24 @@ CHANGES = (
     ),
     Change("rely on the alert `old-daemon`"),
     Change("use `django`, and name `QUEUE.high` or `QUEUE.low` in code, commands or queries"),
+    Change("use `celery` without `overlap_workers`"),
+    Change("use `celery` without `log.root_level`"),
+    Change("use `celery` without `worker_pool`, and the application's own `worker_pool` is not prefork"),
+    Change("use `celery` without `worker_pool`, and rely on `worker_ready` or `atexit` in each worker"),
+    Change("use the pool `solo`, `threads`, `gevent` or `eventlet` without `workers` or `concurrency`"),
+    Change("use `worker_pool: gevent` without `greenlets`"),
+    Change(
+        "run Celery's tasks in threads or greenlets, and they read a context variable that the imports or"
+        " a `lifespan` have set"
+    ),
+    Change(
+        "have `global_keyprefix`, `queue_name_prefix` or `predefined_queues` in"
+        " `broker_transport_options`, and no `namespace`"
+    ),
+    Change("run `beat` for two applications or stages with one name in one namespace"),
+    Change("run `init --celery` in a script, with a flag such as `--time-limit` or `--scheduler`"),
+    Change(
+        "have a users file that is not UTF-8, or pipe several files with byte order marks into one `enqueue`"
+    ),
+    Change("go back with `celery`"),
 )

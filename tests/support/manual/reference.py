@@ -24,7 +24,7 @@ CONSTRUCTED = ("Client", "AsyncClient", "Inspector", "Worker", "Kind")
 """The classes whose rows show the parameters of their constructors."""
 MODULES = (".testing", ".headers", ".hooks", ".contrib.outbox", ".contrib.django", ".contrib.celery")
 INTERNAL_MEMBERS = {
-    "Chain": {"check", "first", "links", "steps"},
+    "Chain": {"check", "first", "links"},
     "Function": {"declaration"},
     "Group": {"callback", "check", "end", "link"},
     "Task": {"earlier", "stored"},
