@@ -26,7 +26,7 @@ MODULES = (".testing", ".headers", ".hooks", ".contrib.outbox", ".contrib.django
 INTERNAL_MEMBERS = {
     "Chain": {"check", "first", "links"},
     "Function": {"declaration"},
-    "Group": {"callback", "check", "end", "link"},
+    "Group": {"callback", "check", "link"},
     "Task": {"earlier", "stored"},
 }
 DESCRIBED_ELSEWHERE = {"Enqueued": {"id", "kind", "max_retry", "queue", "retention", "state"}}
