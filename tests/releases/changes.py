@@ -38,7 +38,10 @@ CHANGES = (
         ),
     ),
     Change("rely on the alert `old-daemon`"),
-    Change("use `django`, and name `QUEUE.high` or `QUEUE.low` in code, commands or queries"),
+    Change(
+        "use `django`, and name `QUEUE.high` or `QUEUE.low` in code, `chronos.yaml` or queries,"
+        " but not under `queues`"
+    ),
     Change("use `celery` without `overlap_workers`"),
     Change("use `celery` without `log.root_level`"),
     Change("use `celery` without `worker_pool`, and the application's own `worker_pool` is not prefork"),
@@ -53,7 +56,10 @@ CHANGES = (
         "have `global_keyprefix`, `queue_name_prefix` or `predefined_queues` in"
         " `broker_transport_options`, and no `namespace`"
     ),
-    Change("run `beat` for two applications or stages with one name in one namespace"),
+    Change(
+        "run `beat` under one name and namespace for two applications or stages, or on hosts that have no"
+        " task in common"
+    ),
     Change("run `init --celery` in a script, with a flag such as `--time-limit` or `--scheduler`"),
     Change(
         "have a users file that is not UTF-8, or pipe several files with byte order marks into one `enqueue`"

@@ -36,8 +36,8 @@ After a worker has died::
 
 ``limits`` has the concurrency and rate limits of queues, and their pauses. ``index`` maintains the index of a
 queue with keys or priorities. ``once`` makes a resent call idempotent, and ``read`` reads long messages one
-at a time. ``move`` moves tasks to another queue. For Celery's tasks, ``adapted`` has the start marks and
-revocations, and ``notices`` reports cancellations to the adapter.
+at a time. For Celery's tasks, ``adapted`` has the start marks and revocations, and ``notices`` reports
+cancellations to the adapter.
 
 Reads and actions for operators are in :mod:`chronosd.broker.admin`.
 """
