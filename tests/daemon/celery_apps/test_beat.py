@@ -253,6 +253,23 @@ def test_another_application_with_the_same_name_is_refused_but_another_release_i
         hosts.check()
 
 
+@pytest.mark.slow(in_gate=True)
+def test_another_application_does_not_take_over_while_the_leader_restarts(hosts_with):
+    with hosts_with(IN_SETTINGS, 2) as hosts:
+        leader, billing = hosts.daemons
+        billing.write_program(BILLING)
+        billing.write_config({"beat": True, "queues": ["billing"], "workers": 1})
+        leader.start()
+        wait_until(lambda: beat_of(leader)["is_leader"])
+        assert leader.stop() == 0
+        billing.start()
+        wait_until(lambda: billing.log_records("beat waits for another deployment to return"))
+        leader.start()
+        wait_until(lambda: beat_of(leader)["is_leader"])
+        wait_until(lambda: billing.returncode is not None)
+        assert (billing.returncode, billing.ledger.entries("charge")) == (78, [])
+
+
 @pytest.mark.slow
 def test_a_clash_after_a_reload_is_reported_until_the_stage_has_its_own_name(hosts_with):
     with hosts_with(IN_SETTINGS, 2) as hosts:

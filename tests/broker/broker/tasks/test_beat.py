@@ -54,3 +54,12 @@ def test_a_stage_is_shown_only_while_its_owner_holds_the_lease(ask, client):
     key = client.core.namespace.beat("shop")
     client.core.drive(send(redis_command("HSET", key, "owner", "c")))  # as version 0.8 takes it
     assert ask("b", "take", stage="staging") == (False, "", "", "")
+
+
+def test_an_ended_lease_can_be_left_to_its_last_holder(ask):
+    ask("a", "take", stage="production")
+    ask("a", "keep", 0, leader="A")
+    assert ask("b", "take", reserved_s=LONG_S) == (False, "", "", "production")
+    assert ask("a", "take", reserved_s=LONG_S).is_held
+    ask("a", "keep", 0)
+    wait_until(lambda: ask("b", "take", reserved_s=0.05).is_held)

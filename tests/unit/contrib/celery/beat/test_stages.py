@@ -71,6 +71,12 @@ def test_a_leader_of_an_unknown_stage_is_no_error(stored):
     assert lasting_error(STAGING, stored) == ""
 
 
+def test_an_ended_lease_of_another_deployment_is_no_error():
+    watch, ended = StageWatch(STAGING), led_by(PRODUCTION.encode())._replace(leader="")
+    assert [watch.error(ended, now) for now in (0, 10 * ERROR_AFTER_S)] == ["", ""]
+    assert watch.is_newcomer
+
+
 def test_the_lease_of_a_killed_predecessor_is_no_error():
     watch, killed = StageWatch(STAGING), led_by(PRODUCTION.encode())
     seen = [
