@@ -24,9 +24,6 @@ from chronosd.config.schema import Config
 from chronosd.errors import BrokerRefused
 from chronosd.supervisor.maintenance.loop import PassResult
 
-_NONE_LEFT_S = 60.0
-"""The interval while Redis has no unlisted level. A daemon of the previous release may create one again."""
-
 
 class UnlistedLevels:
     """The maintenance work that finds the unlisted levels with tasks, and removes the empty levels.
@@ -36,7 +33,7 @@ class UnlistedLevels:
 
     name = "unlisted_levels"
     action = "check the priority levels that the file does not list"
-    interval_s = server.ANNOUNCED_EVERY_S
+    interval_s = 60.0  # a daemon of the previous release may create the levels again
 
     def __init__(self, namespace: Namespace, config: Callable[[], Config]) -> None:
         self._namespace = namespace
@@ -52,12 +49,12 @@ class UnlistedLevels:
         found, errors = yield from run_together({level.name: _is_occupied(level) for level in levels})
         self.occupied = frozenset(name for name, is_occupied in found.items() if is_occupied)
         if not levels:
-            return PassResult(next_in_s=_NONE_LEFT_S)
+            return PassResult()
         now = yield from send(server.time())
         served = yield from send(server.served_queues(namespace, now - 3 * server.ANNOUNCED_EVERY_S))
         for name in found.keys() - self.occupied - served:
             yield from self._remove(namespace.queue(name))
-        return PassResult(errors=errors)
+        return PassResult(next_in_s=server.ANNOUNCED_EVERY_S, errors=errors)
 
     def _remove(self, level: QueueKeys) -> Operation[None]:
         if (yield from self._has_go_server(level)):
