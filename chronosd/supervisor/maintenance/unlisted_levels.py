@@ -1,8 +1,8 @@
 """Looks after the priority levels that a Django project's file does not list, such as ``emails.high``.
 
 Such a level has tasks if release 0.1 stored them, or the file has stopped listing the level. A daemon that
-finds any at its start serves the level. The tasks are not moved, because their workflows, locks and keys
-belong to their queue.
+knows of any at its start or at a reload serves the level. The tasks are not moved, because their workflows,
+locks and keys belong to their queue.
 
 An empty level is removed from Redis, where releases before 2.0 have created it even if it never had a task.
 """
@@ -33,7 +33,7 @@ class UnlistedLevels:
 
     name = "unlisted_levels"
     action = "check the priority levels that the file does not list"
-    interval_s = 60.0  # a daemon of the previous release may create the levels again
+    interval_s = server.ANNOUNCED_EVERY_S
 
     def __init__(self, namespace: Namespace, config: Callable[[], Config]) -> None:
         self._namespace = namespace
@@ -54,7 +54,7 @@ class UnlistedLevels:
         served = yield from send(server.served_queues(namespace, now - 3 * server.ANNOUNCED_EVERY_S))
         for name in found.keys() - self.occupied - served:
             yield from self._remove(namespace.queue(name))
-        return PassResult(next_in_s=server.ANNOUNCED_EVERY_S, errors=errors)
+        return PassResult(errors=errors)
 
     def _remove(self, level: QueueKeys) -> Operation[None]:
         if (yield from self._has_go_server(level)):

@@ -47,6 +47,7 @@ def test_a_daemon_starts_one_process_of_that_pool_and_sends_each_signal_once(pro
     assert [(entry.pid, entry.note) for entry in one.ledger.entries("ready")] == [(worker["pid"], pool)]
     assert len(one.ledger.entries("init")) == 1
     wait_until(lambda: not one.ask("status")["templates"])
+    assert not [line for line in one.log_records("worker ended") if line["level"] != "debug"]
     assert (one.stop(), complaints(one)) == (0, [])
 
 

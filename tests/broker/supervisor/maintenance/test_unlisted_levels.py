@@ -70,7 +70,15 @@ def test_an_empty_level_stays_while_it_is_served(bench, level, server_of_level):
     assert level.redis.exists(level.queue.stream)
 
 
+def test_a_go_server_that_has_ended_keeps_no_level(bench, level):
+    level.redis.xgroup_createconsumer(level.queue.stream, GROUP, GO_SERVER)
+    work = UnlistedLevels(bench.namespace, lambda: project().model_copy(update={"recover_min_idle": -1}))
+    bench.runner.drive(work.run_once())
+    assert not level.redis.exists(level.queue.stream)
+
+
 def test_a_daemon_that_has_ended_keeps_no_level(bench, level):
+    level.redis.xgroup_createconsumer(level.queue.stream, GROUP, "host-1a2b3c4d-0")
     bench.redis.zadd(bench.namespace.daemons, {"q.high served": bench.run(server.time()) - 60})
     assert sweep(bench) == (set(), {"q", "other.high"})
 
