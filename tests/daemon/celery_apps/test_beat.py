@@ -247,27 +247,18 @@ def test_another_application_with_the_same_name_is_refused_but_another_release_i
         assert beat_of(leader)["error"] == beat_of(release)["error"] == ""
         assert not beat_of(release)["is_leader"]
 
+        assert (release.stop(), leader.stop()) == (0, 0)
+        billing.start()  # as a service manager would, while the other application restarts
+        wait_until(lambda: beat_of(billing)["pid"])
+        leader.start()
+        wait_until(lambda: beat_of(leader)["is_leader"])
+        billing.stop()
+        assert not billing.ledger.entries("charge")
+
         billing.write_program(BILLING + "app.main = 'billing'")
         billing.start()
         wait_until(lambda: billing.ledger.entries("charge"))
         hosts.check()
-
-
-@pytest.mark.slow(in_gate=True)
-def test_another_application_does_not_take_over_while_the_leader_restarts(hosts_with):
-    with hosts_with(IN_SETTINGS, 2) as hosts:
-        leader, billing = hosts.daemons
-        billing.write_program(BILLING)
-        billing.write_config({"beat": True, "queues": ["billing"], "workers": 1})
-        leader.start()
-        wait_until(lambda: beat_of(leader)["is_leader"])
-        assert leader.stop() == 0
-        billing.start()
-        wait_until(lambda: billing.log_records("beat waits for another deployment to return"))
-        leader.start()
-        wait_until(lambda: beat_of(leader)["is_leader"])
-        wait_until(lambda: billing.returncode is not None)
-        assert (billing.returncode, billing.ledger.entries("charge")) == (78, [])
 
 
 @pytest.mark.slow

@@ -3,7 +3,7 @@
 import pytest
 
 from chronosd.broker.commands import redis_command, send
-from chronosd.broker.tasks.beat import lease_beat
+from chronosd.broker.tasks.beat import lease_beat, note_refusal
 from tests.support.waiting import LONG_S, wait_until
 
 
@@ -56,10 +56,13 @@ def test_a_stage_is_shown_only_while_its_owner_holds_the_lease(ask, client):
     assert ask("b", "take", stage="staging") == (False, "", "", "")
 
 
-def test_an_ended_lease_can_be_left_to_its_last_holder(ask):
+def test_only_a_refused_stage_waits_after_the_end_of_a_lease(ask, client):
     ask("a", "take", stage="production")
+    client.core.drive(send(note_refusal(client.core.namespace.beat("shop"), "staging")))
     ask("a", "keep", 0, leader="A")
-    assert ask("b", "take", reserved_s=LONG_S) == (False, "", "", "production")
-    assert ask("a", "take", reserved_s=LONG_S).is_held
-    ask("a", "keep", 0)
-    wait_until(lambda: ask("b", "take", reserved_s=0.05).is_held)
+    assert ask("b", "take", stage="staging") == (False, "", "", "production")
+    assert ask("c", "take", stage="renamed").is_held
+    ask("c", "keep", 0)
+    wait_until(lambda: ask("b", "take", stage="staging", reserved_s=0.05).is_held)
+    ask("b", "keep", 0)
+    assert ask("d", "take", stage="staging").is_held  # it is no longer refused
