@@ -34,7 +34,8 @@ def replicated(directory: Path) -> Iterator[tuple[EmbeddedServer, EmbeddedServer
 def wait_for_replica(primary_url: str) -> None:
     """Waits until a replica acknowledges what the primary sends."""
     with connect(primary_url) as redis:
-        # WAIT needs a write: without one it also counts a new replica to which nothing is sent yet
+        wait_until(lambda: redis.wait(1, 100), what="a replica")
+        # WAIT needs a write after that: without one it also counts a replica to which nothing is sent yet
         redis.publish("replication", "")
         wait_until(lambda: redis.wait(1, 100), what="replication")
 
