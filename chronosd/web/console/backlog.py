@@ -1,0 +1,21 @@
+"""The section Backlog of a queue's page."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from chronosd.inspector.backlog import outlook
+from chronosd.inspector.inspector import QueueStats
+from chronosd.web.console.sources import Sources
+
+
+async def collect(sources: Sources, stats: QueueStats) -> dict[str, Any]:
+    """Returns the data for ``backlog.html``."""
+    backlog = await sources.backlog(stats)
+    if backlog is None:
+        return {"samples": (), "outlook": None}
+    live = await sources.history["1"].get()
+    return {
+        "samples": backlog.samples,
+        "outlook": live and outlook(stats, backlog.arrivals, live, sources.now()),
+    }
