@@ -122,3 +122,16 @@ def test_a_list_of_many_overridden_keys_is_bounded(q, inspector, bench_url, name
         text = page(bench_url, namespace, path)
         assert "&lt;b&gt;" in text
         assert "<b><" not in text
+
+
+def test_paused_keys_are_listed_behind_busier_keys_also_without_tasks(
+    q, inspector, run, bench_url, namespace
+):
+    q.add(*(f"{key}{number}" for key in "abcdefghijkl" for number in (1, 2)))
+    paused = [f"idle-{number:02}" for number in range(12)]
+    for key in paused:
+        inspector.pause_key("q", key)
+    text = page(bench_url, namespace, "/queues/q")
+    assert [key for key in paused if key not in text] == []
+    listed = json.loads(run("keys q --limit 2 --json").stdout)
+    assert ([row["key"] for row in listed["keys"]], listed["has_more"]) == (["a", "b", *paused], True)
