@@ -45,6 +45,16 @@ def test_a_user_is_added_with_a_password_from_stdin_and_later_changed(
     assert not is_password(changed, "correct horse")
 
 
+def test_a_new_password_keeps_the_role_unless_one_is_given(users, monkeypatch, capsys):
+    assert add(monkeypatch, "correct horse", "anna", "--role", "operate") == 0
+    assert add(monkeypatch, "battery staple", "anna") == 0
+    anna = read_users(users)[0]["anna"]
+    assert (anna.role, is_password(anna, "battery staple")) == ("operate", True)
+    assert capsys.readouterr().err == "anna has the role operate\n" * 2
+    assert add(monkeypatch, "battery staple", "anna", "--role", "read") == 0
+    assert read_users(users)[0]["anna"].role == "read"
+
+
 def test_a_user_who_is_removed_while_a_password_is_typed_stays_removed(
     users: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
