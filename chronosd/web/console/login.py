@@ -6,12 +6,13 @@ import asyncio
 import time
 from collections import OrderedDict
 from collections.abc import Callable
+from urllib.parse import urlencode
 
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
 from chronosd.config.durations import span
-from chronosd.config.users import is_password
+from chronosd.config.users import User, is_password
 from chronosd.ipc.login_link import LINK_S, read_link
 from chronosd.log import get_logger
 from chronosd.web.console.forms import BadForm, is_from_us, read_form, way_back
@@ -88,7 +89,18 @@ class Login:
         back = request.query_params.get("back", "")
         if request.state.user is not None:
             return RedirectResponse(way_back(back), 303)
-        return self._show(request, caller, back)
+        return self._show(request, caller, back, self._why_no_cookie(request))
+
+    def _begin(self, name: str, user: User | None, back: str) -> Response:
+        """Starts a session, and redirects through this page, to see whether the browser keeps the cookie."""
+        target = f"login?{urlencode({'back': back, 'cookie': 'sent'})}"
+        return RedirectResponse(target, 303, {"set-cookie": self._sessions.begin(name, user)})
+
+    def _why_no_cookie(self, request: Request) -> str:
+        if "cookie" not in request.query_params:
+            return ""
+        remedy = f"Open the console at {self._url}, and allow" if self._url else "Allow"
+        return f"The login was accepted, but its cookie did not come back. {remedy} cookies for this site."
 
     def _show(
         self, request: Request, caller: Caller, back: str, problem: str = "", status: int = 200
@@ -113,7 +125,7 @@ class Login:
         self._used = {number: at for number, at in self._used.items() if now - at <= LINK_S}
         self._used[link.number] = link.made_at
         _log.info("login", **{"user": link.user, "role": "operate", "from": caller.address, "by": "link"})
-        return RedirectResponse("./", 303, {"set-cookie": self._sessions.begin(link.user, None)})
+        return self._begin(link.user, None, "")
 
     async def _log_in(self, request: Request, caller: Caller) -> Response:
         if not is_from_us(caller.headers, self._url):
@@ -144,4 +156,4 @@ class Login:
             return self._show(request, caller, back, "Wrong name or password.", 403)
         self._attempts.undo(*keys)
         _log.info("login", **{"user": name, "role": user.role, "from": caller.address, "by": "password"})
-        return RedirectResponse(way_back(back), 303, {"set-cookie": self._sessions.begin(name, user)})
+        return self._begin(name, user, back)

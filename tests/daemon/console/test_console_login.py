@@ -8,15 +8,19 @@ import re
 import signal
 import urllib.error
 import urllib.request
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from http.client import HTTPResponse
+from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
+
+import pytest
 
 from chronosd.config.users import User, hash_password, read_users, write_users
 from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.interfaces.scrape import address, get
 from tests.support.processes import wait_gone
+from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until
 
 CONSOLE: dict[str, Any] = {"listen": "127.0.0.1:0", "console": True}
@@ -100,6 +104,45 @@ def test_a_link_works_once_also_if_the_web_process_was_replaced_meanwhile(daemon
     wait_until(lambda: f"http://{address(one)}/" != base, what="the new address")
     assert browser.status(f"http://{address(one)}/") == 200, "and a reload"
     assert one.stop() == 0
+
+
+@pytest.fixture(params=["sentinel", "cluster"])
+def shared_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+    if request.param == "cluster":
+        yield request.getfixturevalue("cluster").url
+    else:
+        with Sentinels(tmp_path) as sentinels:
+            yield sentinels.url
+
+
+def test_after_a_logout_a_copy_of_the_cookie_opens_nothing_on_any_daemon_or_after_a_reload(
+    daemon: MakeDaemon, shared_url: str, tmp_path: Path
+) -> None:
+    key = tmp_path / "key"
+    key.touch(0o600)
+    key.write_text("k" * 32)
+    http = {**CONSOLE, "session_key_file": str(key)}
+    first, second = (daemon(redis_url=shared_url, http=http).start() for _ in range(2))
+    browser, copy, other = Browser(), Browser(), Browser()
+    assert [one.status(link(first)) for one in (browser, other)] == [303, 303]
+    copy.cookies = dict(browser.cookies)
+
+    def statuses(visitor: Browser) -> list[int | None]:
+        return [visitor.status(f"http://{address(one)}/actions") for one in (first, second)]
+
+    assert statuses(copy) == [200, 200]
+    token = re.search(r'name="token" value="(\w+)"', copy.text)
+    assert token
+    assert browser.ask(f"http://{address(first)}/logout", {"token": token[1]}).status == 303
+    assert statuses(copy) == [303, 303]
+    copy.ask(f"http://{address(second)}/do", {"do": "pause", "queue": "default", "token": token[1]})
+    assert (refusals(second), second.log_records("action")) == (["not logged in"], [])
+
+    (web,) = first.children("web")
+    first.write_config({"http": {**http, "listen": "localhost:0"}})
+    assert first.ask("reload", wait=True)["ok"]
+    wait_gone([web.pid])
+    assert (statuses(copy), statuses(other)) == ([303, 303], [200, 200])
 
 
 def test_users_are_added_changed_and_removed_while_the_daemon_runs(daemon: MakeDaemon) -> None:

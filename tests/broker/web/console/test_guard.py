@@ -26,7 +26,7 @@ from chronosd.web.console import forms, login
 from chronosd.web.console.guard import Guard
 from chronosd.web.console.sessions import SESSION_S
 from chronosd.web.hosts import HEADERS, HostCheck
-from tests.support.interfaces.visitor import Visitor
+from tests.support.interfaces.visitor import Answer, Visitor
 
 LINK_KEY = b"l" * 32
 PASSWORD = "correct horse"
@@ -43,6 +43,7 @@ async def _page(request: Request) -> JSONResponse:
         {
             "name": user.name,
             "operates": user.may_operate,
+            "can_log_out": user.can_log_out,
             "token": request.state.token,
             "form": None if form is None else form.fields,
         }
@@ -61,16 +62,17 @@ def users(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def console(users: Path, monkeypatch: pytest.MonkeyPatch) -> Open:
+def console(users: Path, redis_url: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Open:
     """Makes a visitor of a console with these keys of ``http``. No time passes for its login throttle."""
     monkeypatch.setattr(login, "Attempts", partial(login.Attempts, clock=lambda: 1000.0))
 
     def build(key: bytes = b"s" * 32, link_key: bytes = LINK_KEY, name: str = "one", **http: Any) -> Visitor:
         http = {"listen": "127.0.0.1:9980", "console": True, "users_file": str(users), **http}
         text = f"name: {name}\nqueues: [q]\nhandlers: {{k: m:f}}\nhttp: {json.dumps(http)}\n"
+        text += f"namespace: {namespace}\n"
         config = parse(text, source="chronos.yaml", base=Path("/"), env={})
         assert config.http is not None
-        guard = Guard(PAGES, ConsoleSpec(config, "redis://localhost", key, link_key))
+        guard = Guard(PAGES, ConsoleSpec(config, redis_url, key, link_key))
         return Visitor(MoreHeaders(HostCheck(guard, config.http), HEADERS))
 
     return build
@@ -87,6 +89,10 @@ def logged(capfd: pytest.CaptureFixture[str]) -> list[dict[str, Any]]:
 
 def log_in(visitor: Visitor, name: str = "anna", password: str = PASSWORD, **headers: str) -> Any:
     return visitor.post("/login", [("name", name), ("password", password)], **headers)
+
+
+def follow(visitor: Visitor, answer: Answer) -> Answer:
+    return visitor.get(answer.leads_to.removeprefix("http://127.0.0.1:9980"))
 
 
 def link(key: bytes = LINK_KEY, at: float | None = None) -> str:
@@ -125,7 +131,7 @@ def test_after_the_login_the_page_follows_that_was_asked_for(console: Open) -> N
     assert 'name="back" value="queues/mail?state=retry&amp;kind=a%26b"' in page.text
     back = "queues/mail?state=retry&kind=a%26b"
     done = visitor.post("/login", [("name", "anna"), ("password", PASSWORD), ("back", back)])
-    assert done.leads_to == f"http://127.0.0.1:9980/{back}"
+    assert follow(visitor, done).leads_to == f"http://127.0.0.1:9980/{back}"
 
 
 @pytest.mark.parametrize(
@@ -137,7 +143,8 @@ def test_after_the_login_the_page_follows_that_was_asked_for(console: Open) -> N
     ],
 )  # fmt: skip
 def test_no_value_of_back_leads_to_another_site(console: Open, back: str) -> None:
-    done = console().post("/login", [("name", "anna"), ("password", PASSWORD), ("back", back)])
+    visitor = console()
+    done = follow(visitor, visitor.post("/login", [("name", "anna"), ("password", PASSWORD), ("back", back)]))
     assert done.leads_to.startswith("http://127.0.0.1:9980/")
     assert done.headers["location"].isprintable()
     assert not done.leads_to.endswith(("/other", "logout"))
@@ -153,7 +160,7 @@ def test_a_user_gets_the_role_of_the_file(console: Open) -> None:
     assert f"Max-Age={SESSION_S}; Path=/;" in cookie
     assert "Secure" not in cookie
     seen = json.loads(visitor.get("/").body)
-    assert (seen["name"], seen["operates"]) == ("anna", True)
+    assert (seen["name"], seen["operates"], seen["can_log_out"]) == ("anna", True, True)
     log_in(visitor, "bob")
     assert json.loads(visitor.get("/").body)["operates"] is False
 
@@ -222,7 +229,7 @@ def test_a_new_password_or_role_ends_the_sessions_of_a_user(console: Open, users
 def test_a_link_logs_in_once(console: Open, capfd: pytest.CaptureFixture[str]) -> None:
     visitor, url = console(), link()
     answer = visitor.get(url)
-    assert answer.leads_to == "http://127.0.0.1:9980/"
+    assert follow(visitor, answer).leads_to == "http://127.0.0.1:9980/"
     seen = json.loads(visitor.get("/").body)
     assert (seen["name"], seen["operates"]) == ("eva@host", True)
     again = Visitor(visitor.application).get(url)
@@ -326,7 +333,29 @@ def test_logging_out_takes_a_form_too(console: Open) -> None:
     assert visitor.get("/").status == 303
 
 
+def test_a_form_of_an_earlier_session_is_explained_and_leads_back_to_its_page(console: Open) -> None:
+    visitor = console()
+    log_in(visitor)
+    form = [("token", json.loads(visitor.get("/").body)["token"]), ("back", "queues/mail")]
+    log_in(visitor)
+    refused = visitor.post("/do", form)
+    assert refused.status == 403
+    assert "from an earlier session" in refused.text
+    assert 'href="././queues/mail"' in refused.text
+    visitor.cookies.clear()
+    assert "Not done: the page&#39;s session has ended." in follow(visitor, visitor.post("/do", form)).text
+
+
 # -- cookies --------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("by", ["password", "link"])
+def test_a_login_whose_cookie_is_dropped_says_so_and_names_the_url(console: Open, by: str) -> None:
+    visitor = console(url="https://ops.example.com/tasks")
+    answer = log_in(visitor) if by == "password" else visitor.get(link())
+    visitor.cookies.clear()  # as a browser does with a Secure cookie over http
+    page = follow(visitor, answer).text
+    assert "its cookie did not come back. Open the console at https://ops.example.com/tasks" in page
 
 
 def test_cookies_that_are_forged_old_or_of_another_daemon_let_no_one_in(
@@ -386,7 +415,7 @@ def test_a_proxy_logs_users_in_and_no_one_else_can(console: Open, capfd: pytest.
     assert visitor.get("/").status == 303, "127.0.0.1 is not the proxy here"
     visitor.address = "10.0.0.1"
     seen = json.loads(visitor.get("/").body)
-    assert (seen["name"], seen["operates"]) == ("carl", True)
+    assert (seen["name"], seen["operates"], seen["can_log_out"]) == ("carl", True, False)
     assert visitor.post("/do", [("token", seen["token"])]).status == 200
     assert visitor.post("/do", [("token", seen["token"])], site="cross-site").status == 403
     visitor.headers["x-user"] = "dora"
