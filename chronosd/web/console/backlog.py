@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 from chronosd.inspector.backlog import outlook
@@ -13,9 +14,10 @@ async def collect(sources: Sources, stats: QueueStats) -> dict[str, Any]:
     """Returns the data for ``backlog.html``."""
     backlog = await sources.backlog(stats)
     if backlog is None:
-        return {"samples": (), "outlook": None}
+        return {"sample": None, "outlook": None}
     live = await sources.history["1"].get()
     return {
-        "samples": backlog.samples,
+        "sample": backlog.sample,
+        "shares": Counter(backlog.sample.kinds.values()),
         "outlook": live and outlook(stats, backlog.arrivals, live, sources.now()),
     }

@@ -89,7 +89,7 @@ def test_a_backlog_names_the_main_kind_of_its_oldest_tasks_which_is_no_part_of_i
     (backlog,) = examined(bench, "behind")
     assert backlog.problem.endswith("; kind 'stock:push' has 94 of the 100 oldest tasks")
     (alert,) = alerts_of(bench, backlog, wait="9m")
-    assert (alert.detail, alert.name) == ("main kind stock:push", Alert("behind", "q").name)
+    assert (alert.detail, alert.name) == ("main kind stock:push among the oldest", Alert("behind", "q").name)
     assert alerts_of(bench, backlog, finding("key-paused", is_error=False, count=400), wait="9m") == []
 
 
