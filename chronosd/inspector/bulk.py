@@ -16,6 +16,7 @@ from chronosd.broker.admin.action_log import Action
 from chronosd.broker.admin.actions import ToDelete, after_deletion, delete_tasks, run_in_batches, to_run
 from chronosd.broker.admin.adapter_tasks import is_adapted
 from chronosd.broker.admin.facts import ListedTask, describe_briefly, described
+from chronosd.broker.admin.versions import ANY_VERSION, Seen
 from chronosd.broker.commands import Command, Operation, send, send_all
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.keys import QueueKeys
@@ -176,11 +177,17 @@ def run_task(queue: QueueKeys, task_id: str, *, from_start: bool) -> Operation[b
     return word == "moved"
 
 
-def run_selected(queue: QueueKeys, ids: Sequence[str]) -> Operation[dict[str, str]]:
-    """Makes tasks pending: see `Inspector.run_tasks` for the result. Raises BrokerError."""
+def run_selected(
+    queue: QueueKeys, ids: Sequence[str], *, from_start: bool = False, seen: Seen = ANY_VERSION
+) -> Operation[dict[str, str]]:
+    """Makes tasks pending: see `Inspector.run_tasks` for the result. Raises BrokerError.
+
+    The result is ``stale`` for a task that does not have its version in ``seen``.
+    """
+    words = yield from actions.run_selected(queue, ids, from_start=from_start, seen=seen)
     return {
         task_id: "duplicate" if isinstance(word, Holder) else "active" if word == "changed" else word
-        for task_id, word in (yield from actions.run_selected(queue, ids)).items()
+        for task_id, word in words.items()
     }
 
 

@@ -6,7 +6,6 @@ Only the handler knows the type that it expects, so a value is checked only afte
 from __future__ import annotations
 
 import time
-from contextlib import suppress
 from typing import Any
 
 from chronosd.broker.admin.action_log import Action
@@ -22,6 +21,8 @@ _POLL_S = 0.05
 def send_to_wait(inspector: Inspector, task: TaskDetails, signal: str, wait_name: str, value: Any) -> None:
     """Sends a signal only while the task sleeps in a wait for it. No other wait gets the value.
 
+    Call `watch_and_log` afterwards.
+
     Args:
         wait_name: the `OpenWait.name`; empty for the first wait for that signal.
 
@@ -34,7 +35,6 @@ def send_to_wait(inspector: Inspector, task: TaskDetails, signal: str, wait_name
             "the task has woken, or its wait has timed out; it may already have this signal, so see its page"
             " before you try again"
         )
-    inspector._log(Action("task signal", task.queue, task=task.id, detail=signal))
 
 
 def open_wait(task: TaskDetails, signal: str, name: str) -> OpenWait:
@@ -50,19 +50,32 @@ def open_wait(task: TaskDetails, signal: str, name: str) -> OpenWait:
     raise InvalidTask(f"the task is not waiting for the signal {shortened(signal, 200)!r}")
 
 
-def watch_for_rejection(inspector: Inspector, queue: str, task_id: str, signal: str) -> str:
+def watch_for_rejection(inspector: Inspector, queue: str, task_id: str, signal: str) -> str | None:
     """Polls a task for up to `WATCH_S`, and returns why it has rejected the value that was just sent.
 
-    The result is empty if no rejection was seen.
+    The result is empty if the task has accepted the value, and None if that is not known yet.
     """
     until = time.monotonic() + WATCH_S
-    with suppress(TaskNotFound, BrokerError):  # the signal has been sent all the same
-        while True:
+    while True:
+        try:
             task = inspector.show_task(queue, task_id, brief=True)
-            if signal in task.rejected_signals:
-                return task.rejected_signals[signal]
-            is_open = any(wait.signal == signal for wait in task.waits)
-            if not is_open or task.state not in (State.PENDING, State.ACTIVE) or time.monotonic() >= until:
-                break
-            time.sleep(_POLL_S)
-    return ""
+        except TaskNotFound:
+            return ""
+        except BrokerError:  # the signal has been sent all the same
+            return None
+        if signal in task.rejected_signals:
+            return task.rejected_signals[signal]
+        is_open = any(wait.signal == signal for wait in task.waits)
+        if not is_open or task.state not in (State.PENDING, State.ACTIVE):
+            return ""
+        if time.monotonic() >= until:
+            return None
+        time.sleep(_POLL_S)
+
+
+def watch_and_log(inspector: Inspector, queue: str, task_id: str, signal: str) -> str | None:
+    """Calls `watch_for_rejection`, and records the signal with that result in the action log."""
+    rejection = watch_for_rejection(inspector, queue, task_id, signal)
+    verdict = "not yet checked by the task" if rejection is None else "rejected" if rejection else "accepted"
+    inspector._log(Action("task signal", queue, task=task_id, detail=f"{signal}: {verdict}"))
+    return rejection

@@ -13,6 +13,7 @@ and are in :mod:`chronosd.inspector`::
     partial_reads     reads the remaining data while a cluster node is down
     load_estimates    estimates the load that a read puts on the server
     actions           runs, deletes or cancels tasks by id
+    versions          tells whether a task is still as an operator saw it
     overrides         limits and pauses single keys
     orders            quiet and resume for a daemon on any host
     action_log        the log of operators' actions

@@ -4,7 +4,8 @@
 --          4 task key prefix  5 budget (message bytes that the reply may carry)  6 maximum bytes of one message
 -- Returns  a row per task: entry, consumer, milliseconds since its lease was renewed, deliveries,
 --          id (false if the entry is gone; '' if it names no task, and error then holds the entry's fields),
---          the values that facts.lua appends, started_at (false if the run has only just started), progress
+--          the values that facts.lua appends, started_at (false if the run has only just started), progress,
+--          1 if this run was cancelled
 --#include value_of
 --#include facts
 local stream, group, after, limit, prefix, budget = KEYS[1], ARGV[1], ARGV[2], ARGV[3], ARGV[4], tonumber(ARGV[5])
@@ -22,11 +23,12 @@ for _, item in ipairs(pending) do
   row[5] = id
   if id and id ~= '' then
     budget = facts(row, prefix .. id, budget, tonumber(ARGV[6]))
-    run = redis.pcall('HMGET', prefix .. id, 'run', 'started_at', 'progress')
+    run = redis.pcall('HMGET', prefix .. id, 'run', 'started_at', 'progress', 'cancel')
   else
     no_facts(row, found and found[2])
   end
   row[6 + FACTS], row[7 + FACTS] = run[1] == item[1] and run[2], run[3] or false
+  row[8 + FACTS] = run[4] == item[1]
   rows[#rows + 1] = row
 end
 return rows

@@ -2,10 +2,11 @@
 -- KEYS     1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)  6 caller (string)
 -- ARGV     1 name of the call  2 task key prefix  3 '1' = delete the steps and signals of earlier attempts
 --          then per task: id, SHA-1 of the stored message from which msg was derived ('' = too long to be read),
---          msg ('' = unchanged)
+--          msg ('' = unchanged), required version ('' = any)
 -- Returns  three values per task. The first is 'moved' | 'pending' | 'active' (its current state) | 'absent'
 --          | 'changed' (its message differs) | 'cleaned' (a dead letter that has cleaned up needs ARGV 3)
---          | 'duplicate' (another task holds its unique lock). The others are that task's id and state, or ''.
+--          | 'stale' (its version differs) | 'duplicate' (another task holds its unique lock).
+--          The others are that task's id and state, or ''.
 -- Note     An archived or completed task loses its crash count and its expiry. It acquires its lock again, for the TTL
 --          with which it was enqueued, or an hour if the hash has none. A waiting task merely runs earlier.
 --          A dead letter keeps its steps, so that finished work is not repeated. A completed task repeats all steps.
@@ -17,6 +18,7 @@
 --#include forget_steps
 --#include orphans
 --#include skip_sleep
+--#include version
 --#include workflow_record
 local earlier = earlier_reply()
 if earlier then return earlier end
@@ -32,10 +34,11 @@ local function forget_signals(key)
   end
 end
 
-local function move(id, sha, msg)
+local function move(id, sha, msg, seen)
   local key = prefix .. id
   local old = message_of(key)
   if not old then return 'absent' end
+  if is_stale(key, id, seen) then return 'stale' end
   local task = redis.call('HMGET', key, 'state', 'unique_ttl', 'key', 'priority', 'signals', 'cancel', CANCELLED_NOTE)
   local state, ttl, task_key, priority, signals, cancel, clean_up = unpack(task)
   if state == PENDING then return 'pending' end
@@ -89,8 +92,8 @@ local function move(id, sha, msg)
   return 'moved'
 end
 
-for i = 4, #ARGV, 3 do
-  local word, holder, state = move(ARGV[i], ARGV[i + 1], ARGV[i + 2])
+for i = 4, #ARGV, 4 do
+  local word, holder, state = move(ARGV[i], ARGV[i + 1], ARGV[i + 2], ARGV[i + 3])
   if type(word) == 'table' then return word end
   out[n + 1], out[n + 2], out[n + 3] = word, holder or '', state or ''
   n = n + 3

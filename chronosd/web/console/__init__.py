@@ -10,8 +10,9 @@ lists of tasks share, ``sorting`` what other tables share, ``remedies`` the butt
 The pages read from ``sources``, which calls an `Inspector` in threads and caches values that are slow to read
 or shown often. ``render`` turns the data into HTML.
 
-Buttons send forms to ``actions``, which asks for confirmation if many tasks would change (``questions``).
-Long actions run in the background (``jobs``). ``signals`` checks and sends the value of a signal.
+Buttons send forms to ``actions``, which performs each form's ``order`` once (``receipts``), and asks for
+confirmation if many tasks would change (``questions``). ``task_actions`` has the actions on chosen tasks, and
+long actions run in the background (``jobs``).
 ``new_task`` has the form that enqueues a task.
 
 The server makes whole pages, and they work without JavaScript. ``static/console.js`` fetches the same page

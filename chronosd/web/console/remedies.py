@@ -36,10 +36,9 @@ def buttons_for(queue: str, task_id: str = "", key: str = "", daemon: str = "") 
         resume = Button("resume-key", "Resume key", {"queue": queue, "key": key})
         buttons[command("queue resume", queue, key=key)] = resume
     if task_id:
-        # A finding may be half a minute old. The field `finding` makes the action allow for a changed state.
-        task = {"queue": queue, "task": task_id, "finding": "yes"}
+        task = {"queue": queue, "task": task_id}  # without a version, the action first asks for confirmation
         buttons |= {
-            command("task run", queue, task_id): Button("run", "Run now", task),
+            command("task run", queue, task_id): Button("run", "Run now…", task),
             command("task cancel", queue, task_id): Button("cancel", "Cancel…", task),
             command("task cancel", queue, task_id, force=True): Button(
                 "force-cancel", "Cancel by force…", task
