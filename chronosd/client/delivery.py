@@ -15,7 +15,7 @@ from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.tasks.enqueue import EnqueueReply, Holder, Merged, enqueue, register_queues
 from chronosd.broker.tasks.once import RESEND_S, resend_until_answered
 from chronosd.broker.tasks.outbox import enqueue_from_outbox
-from chronosd.client.draft import Draft, Drafter, TaskInfo, conflict, duplicate
+from chronosd.client.draft import Draft, TaskInfo, conflict, duplicate
 from chronosd.client.workflows import GroupInfo
 from chronosd.client.workflows.drafts import GroupPlan
 from chronosd.errors import (
@@ -28,7 +28,6 @@ from chronosd.errors import (
     PayloadTooLarge,
     TaskIdConflict,
 )
-from chronosd.handlers.kind import Call
 
 CHECKED_FIRST: Final = 5000
 """How many tasks of an enqueue_many call are validated before the first task is sent."""
@@ -116,14 +115,13 @@ class Bulk:
     """An enqueue_many call in progress, which creates the batches and collects their replies.
 
     Args:
-        drafter: checks the tasks and writes their messages.
-        tasks: tuples ``(kind, args)`` or ``(kind, args, {option: value})``.
+        drafts: the tasks, which may be drafted lazily, as by `Drafter.drafts`.
 
     Raises: InvalidTask, PayloadTooLarge for the first `CHECKED_FIRST` tasks.
     """
 
-    def __init__(self, drafter: Drafter, tasks: Iterable[Call | Sequence[Any]]) -> None:
-        self._drafts = drafter.drafts(tasks)
+    def __init__(self, drafts: Iterable[Draft]) -> None:
+        self._drafts = iter(drafts)
         self._checked = list(islice(self._drafts, CHECKED_FIRST))
         self._infos: list[TaskInfo | None] = []
         self._conflicts: list[Draft] = []
@@ -168,6 +166,7 @@ class Bulk:
             for draft in chain(self._checked, self._drafts):
                 if self._failure is not None:
                     return
+                draft.index = len(self._infos)
                 self._infos.append(None)
                 yield draft
         except (InvalidTask, PayloadTooLarge) as exc:

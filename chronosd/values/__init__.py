@@ -12,6 +12,7 @@ Nothing here depends on handlers or Redis. Start with ``round_trip``::
     readers           reads JSON as a declared type
     written_form      lets a type read its own JSON if pydantic writes it in another form
     known_keys        finds the keys of JSON that a type drops
+    entered           reads JSON that an operator has entered, without rounding its numbers
     differences       reports where and why two values differ
     opaque            the argument that carries the original message of a Celery task
     preview           shortens arguments and results for display

@@ -78,7 +78,7 @@ class Release:
         """
         if problem := launch.replaced_archive():
             return problem
-        for package in () if self.libraries.new_interpreter else sorted(_packages(config)):
+        for package in () if self.libraries.new_interpreter else sorted(config.packages):
             folder = next((folder for folder in (*self.pythonpath, *sys.path) if _has(folder, package)), "")
             if folder and folder not in self.pythonpath and launch.is_in_former_release(folder):
                 return (
@@ -109,7 +109,7 @@ class Release:
         with contextlib.suppress(OSError):  # as in follow_directory
             os.chdir(release.directory)
         if release is self and source_folder:
-            kept_source.serve(source_folder, self.began_at_ns / 1e9, self.pythonpath, _packages(config))
+            kept_source.serve(source_folder, self.began_at_ns / 1e9, self.pythonpath, config.packages)
         return config.model_copy(update={"pythonpath": release.pythonpath})
 
 
@@ -127,13 +127,6 @@ def _import_provider(release: Release, config: Config, source_folder: str) -> An
     provider = provider_of(release.enter(config, source_folder))
     assert callable(provider)
     return provider()
-
-
-def _packages(config: Config) -> set[str]:
-    """Returns the top-level packages of the handlers, Django's settings and an adapted application."""
-    paths = (handler.path for handler in config.handlers.values())
-    named = (config.django, config.adapted and config.adapted.path, *config.handler_modules, *paths)
-    return {name.replace(":", ".").partition(".")[0] for name in named if name}
 
 
 def _has(folder: str, package: str) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, NoReturn
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
@@ -39,10 +39,10 @@ class Form:
             raise InvalidTask(f"{name} must be a number")
         return number
 
-    def json(self, name: str, parse_float: Callable[[str], Any] = float) -> Any:
+    def json(self, name: str) -> Any:
         """The decoded JSON in the first field with this name. Raises InvalidTask."""
         try:
-            return json.loads(self.get(name), parse_float=parse_float, parse_constant=_reject_constant)
+            return json.loads(self.get(name), parse_constant=_reject_constant)
         except (ValueError, RecursionError) as error:
             raise InvalidTask(
                 f"the value is not valid JSON: {error}; write true and false in lower case, and names and"

@@ -289,12 +289,12 @@ def test_a_wrong_entry_of_many_is_named_by_its_index() -> None:
     ]
     for wrong, message in cases:
         with pytest.raises(InvalidTask, match=f"^{message}"):
-            Bulk(DRAFTER, [("k", {}), wrong])
+            Bulk(DRAFTER.drafts([("k", {}), wrong]))
 
 
 def test_many_tasks_go_in_batches_of_one_queue_of_at_most_500() -> None:
     tasks = [("k", {"n": n}, {"queue": "low" if n % 3 else "high"}) for n in range(3000)]
-    batches = [batch.drafts for batch in Bulk(DRAFTER, tasks).batches()]
+    batches = [batch.drafts for batch in Bulk(DRAFTER.drafts(tasks)).batches()]
     assert all(len(batch) <= 500 and len({draft.queue.name for draft in batch}) == 1 for batch in batches)
     assert len(batches) == 6
     for queue in ("low", "high"):
@@ -320,7 +320,7 @@ def test_a_long_iterable_is_not_held_in_memory_before_it_is_sent() -> None:
             drawn += 1
             yield ("k", {})
 
-    bulk = Bulk(DRAFTER, endless())
+    bulk = Bulk(DRAFTER.drafts(endless()))
     next(bulk.batches())
     assert drawn <= CHECKED_FIRST + 501
 

@@ -322,34 +322,6 @@ def form_warnings(project, source, entries):
     return [text.partition(": ")[2] for text in check_imports(config).warnings if "http.enqueue" in text]
 
 
-def test_check_names_the_fields_whose_serializers_the_form_bypasses(project):
-    source = """
-        from typing import Annotated
-        from pydantic import BaseModel, PlainSerializer
-
-        class Account(BaseModel):
-            owner: str
-            iban: Annotated[str, PlainSerializer(str.upper)]
-
-        @handler("verify")
-        def verify(account: Account, note: str): ...
-
-        @Kind("k").handler
-        def k(task: Task[Account]): ...
-
-        @handler("plain")
-        def plain(iban: str): ...
-
-        @handler("unlisted")
-        def unlisted(account: Account): ...
-    """
-    warnings = form_warnings(project, source, "{verify: {}, k: {}, plain: {}}")
-    assert [text.partition(", and stores")[0] for text in warnings] == [
-        "http.enqueue.verify: the form cannot run the serializer of Account.iban",
-        "http.enqueue.k: the form cannot run the serializer of Account.iban",
-    ]
-
-
 @pytest.mark.parametrize(
     ("parameters", "args", "problems"),
     [
