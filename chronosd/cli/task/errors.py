@@ -31,9 +31,10 @@ _MAX_LISTED = 20
 def errors(queue: str | None, since: str | None, server: Server, as_json: bool) -> None:
     """Shows why tasks were archived or are being retried, in QUEUE or in all queues.
 
-    Tasks with similar errors are counted together; `…` stands for the words that differ. Without QUEUE, an
-    error that several queues or kinds share is listed once. Each error is followed by commands to show or
-    rerun its newest task, and to rerun or delete all its tasks.
+    Errors that differ only in ids, addresses or names are counted together; `…` stands for those words.
+    Without QUEUE, an error that several queues or kinds share is listed once. Each error is followed by
+    commands to show or rerun its newest task, and to rerun or delete all its tasks. With --since, no command
+    to delete is printed, because it would delete older tasks too.
 
     Tasks that have failed and will be retried follow, regardless of --since, with a command that runs their
     retries now.
@@ -86,7 +87,7 @@ def errors(queue: str | None, since: str | None, server: Server, as_json: bool) 
     if queue is not None:
         causes = [Cause(reason.pattern, (reason,)) for reason in reasons]
     for cause in causes[:_MAX_LISTED]:
-        _print(cause, now, is_partial=unread > 0)
+        _print(cause, now, since, is_partial=unread > 0)
     if more := causes[_MAX_LISTED:]:
         tasks = counted(sum(cause.count for cause in more), "task")
         click.echo(f"{counted(len(more), 'more reason')} with {tasks}; --json lists them")
@@ -129,8 +130,7 @@ def _print_retries(retries: Sequence[FailingRetries], *, is_merged: bool) -> Non
         click.echo(f"{_subject(cause)}: {least}{counted(cause.count, 'task', 'is')} being retried")
         click.echo(f"  {shown(cause.error)}")
         click.echo(f"  show one:  {command('task show', first.queue, first.sample)}")
-        if cause.name:
-            click.echo(f"  run now:   {_bulk('task run-all', cause, state='retry')}")
+        click.echo(f"  run now:   {_bulk('task run-all', cause, state='retry')}")
         click.echo()
     if more := causes[_MAX_LISTED:]:
         tasks = counted(sum(cause.count for cause in more), "retrying task")
@@ -153,7 +153,7 @@ def _bulk(name: str, cause: Cause, **options: object) -> str:
     return command(name, *queue, all_queues=not queue, **options, reason=reason)
 
 
-def _print(cause: Cause, now: float, *, is_partial: bool) -> None:
+def _print(cause: Cause, now: float, since: str | None, *, is_partial: bool) -> None:
     newest = max(cause.reasons, key=lambda reason: reason.times[-1])
     recent = sum(reason.count_since(now - _DAY_S) for reason in cause.reasons)
     click.echo(
@@ -170,8 +170,8 @@ def _print(cause: Cause, now: float, *, is_partial: bool) -> None:
     ]:
         failure = max(reversed(failures), key=lambda sample: sample.at)
         click.echo(f"  run one:   {command('task run', failure.queue, failure.id)}")
-    if cause.name:
-        if decisions < cause.count:
-            click.echo(f"  run all:   {_bulk('task run-all', cause)}")
+    if decisions < cause.count:
+        click.echo(f"  run all:   {_bulk('task run-all', cause, since=since)}")
+    if since is None:
         click.echo(f"  delete:    {_bulk('queue purge', cause)}")
     click.echo()

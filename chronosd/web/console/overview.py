@@ -44,7 +44,8 @@ async def collect(sources: Sources, request: Request) -> dict[str, Any]:
     )
     live, hosts = live or LiveHistory(), hosts or Hosts()
     troubled = {finding.daemon for finding in hosts.findings}
-    urgent, remarks = items(
+    urgent, remarks = await asyncio.to_thread(  # there may be 20,000 groups of dead letters
+        items,
         # `hosts` has newer findings about daemons
         [finding for finding in examined.findings if not finding.daemon] if examined else (),
         queues,

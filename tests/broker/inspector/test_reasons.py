@@ -32,12 +32,11 @@ def letter(task_id: str, error: str, at: float = 0.0, kind: str = "k") -> Listed
     [
         (["SMTPError: user 1 refused", "SMTPError: user 22 refused"], {"SMTPError: user … refused": 2}),
         (["NotFound: 1234", "NotFound: 77", "NotFound: 8"], {"NotFound: …": 3}),
-        (["LookupError: no user ann", "LookupError: no user bob"], {"LookupError: no user …": 2}),
+        (["E: no user ann", "E: no user bob"], {"E: no user ann": 1, "E: no user bob": 1}),
         (["OSError: a1 b2 gone now ok", "OSError: a3 b4 gone now ok"], {"OSError: … gone now ok": 2}),
         (["KeyError: 'price'", "KeyError: 'stock'"], {"KeyError: 'price'": 1, "KeyError: 'stock'": 1}),
         (["E: 404 Gone for x1", "E: 503 Busy for x2"], {"E: 404 Gone for x1": 1, "E: 503 Busy for x2": 1}),
         (["KeyError: 17", "KeyError: 18", "KeyError: 'price'"], {"KeyError: …": 2, "KeyError: 'price'": 1}),
-        (["E: a b c d", "E: a b x y", "E: q r 1 2"], {"E: a b …": 2, "E: q r 1 2": 1}),
         (["E: user 404 refused", "E: user 405 refused"], {"E: user … refused": 2}),
         (["ValueError: a b c", "TypeError: a b c"], {"ValueError: a b c": 1, "TypeError: a b c": 1}),
         (["TimeoutError", "TimeoutError: no answer"], {"TimeoutError": 1, "TimeoutError: no answer": 1}),
@@ -46,9 +45,7 @@ def letter(task_id: str, error: str, at: float = 0.0, kind: str = "k") -> Listed
     ],
     ids=lambda value: None if isinstance(value, dict) else value[0],
 )
-def test_errors_that_differ_in_a_few_words_have_one_reason(
-    errors: list[str], expected: dict[str, int]
-) -> None:
+def test_errors_that_differ_in_ids_have_one_reason(errors: list[str], expected: dict[str, int]) -> None:
     reasons = Reasons("q")
     letters = [letter(str(number), error) for number, error in enumerate(errors)]
     for one in letters:
@@ -105,8 +102,8 @@ def test_numbers_in_the_range_of_http_statuses_are_still_identifiers(error: str)
 
 
 def test_a_cause_spans_kinds_but_not_different_errors() -> None:
-    errors = ["DBError: tenant acme is unreachable", "DBError: tenant bolt is unreachable"]
-    errors += ["DBError: deadlock on table orders", "ValueError: tenant acme is unreachable"]
+    errors = ["DBError: tenant 17 is unreachable", "DBError: tenant 18 is unreachable"]
+    errors += ["DBError: deadlock on table orders", "ValueError: tenant 17 is unreachable"]
     letters = [letter("t", error, kind=f"k{number}") for number, error in enumerate(errors)]
     reasons = Reasons("q")
     for one in letters:
@@ -114,22 +111,6 @@ def test_a_cause_spans_kinds_but_not_different_errors() -> None:
     first, *others = causes_of(reasons.all)
     assert (first.error, first.count, len(others)) == ("DBError: tenant … is unreachable", 2, 2)
     assert [has_reason(one, first.name) for one in letters] == [True, True, False, False]
-
-
-def test_the_name_of_a_cause_selects_all_tasks_that_the_cause_has_counted() -> None:
-    """The gaps of its reasons add up, and a name with too many gaps selects nothing."""
-    letters = [
-        letter("t", f"ValueError: cannot {verb} {what} now", kind=verb)
-        for verb in ("send", "push")
-        for what in ("mail to alice", "text to bob")
-    ]
-    reasons = Reasons("q")
-    for one in letters:
-        reasons.add(one)
-    found = [
-        (cause.count, sum(has_reason(one, cause.name) for one in letters)) for cause in causes_of(reasons.all)
-    ]
-    assert found == [(2, 2), (2, 2)]
 
 
 def test_a_reason_says_which_words_differ_and_has_samples() -> None:
@@ -148,16 +129,6 @@ def test_a_reason_says_how_many_are_new_and_names_the_newest() -> None:
     reasons.add(letter("other", "E: no", kind="other"))
     reason = reasons.all[0]
     assert (reason.kind, reason.count, reason.count_since(103.0), reason.sample) == ("k", 5, 2, "t4")
-
-
-def test_errors_that_have_nothing_in_common_are_counted_together_in_the_end() -> None:
-    reasons = Reasons("q")
-    words = [f"{a}{b}{c}" for a in "abcde" for b in "fghij" for c in "klmno"]
-    for word in words:
-        reasons.add(letter(word, f"Error{word}: x"))
-    assert len(reasons.all) == 51
-    rest = reasons.all[0]
-    assert (rest.error, rest.name, rest.count) == ("(other errors)", "", len(words) - 50)
 
 
 def die(bench: Bench, errors: dict[str, str], **changes: Any) -> None:
@@ -263,7 +234,7 @@ def test_errors_as_json(bench: Bench, bench_url: str, call: Callable[..., str]) 
     assert (found["read"], found["archived"]) == (1, 1)
     (one,) = found["reasons"]
     assert one.pop("newest_at") == bench.redis.zscore(bench.queue.archived, "a")
-    assert len(one.pop("reason")) == 8
+    assert len(one.pop("reason")) == 12
     assert one == {
         "queue": "q",
         "kind": "mail:send",

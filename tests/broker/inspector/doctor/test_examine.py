@@ -232,8 +232,9 @@ def test_kinds_that_fail_again_and_again_are_errors(bench: Bench) -> None:
         run = bench.take(name)
         message = bench.message(name, retried=retried, last_err=f"OSError: disk {retried} is full")
         bench.run(finish.retry(bench.queue, [Retried(run.entry, name, message, 60)]))
-    (finding,) = seen(bench)
+    finding, newer = seen(bench)
     assert (finding.code, finding.is_error) == ("failing", True)
+    assert (newer.code, newer.count) == ("retrying", 1), "the remedy runs this task too"
     assert (
         finding.problem
         == "2 tasks have failed 3 times or more: kind 'mail:send', last error: OSError: disk … is full"
