@@ -268,7 +268,8 @@ def _count_matches(
         rows, is_last, end = yield from _read(
             queue, state, after, found.snapshot, matching, brief=matching.text is None
         )
-        for task in (yield from with_decisions(queue, [row.task for row in rows if matching(row.task)])):
+        matches = yield from _matches(queue, rows, matching)
+        for task in (yield from with_decisions(queue, [row.task for row in matches])):
             if task in found.snapshot and (id_digest := digest(task.id)) not in ids:
                 ids.add(id_digest)
                 found.sleeping += task.is_sleeping
@@ -426,6 +427,11 @@ def _read(
     return rows, found.is_last or is_beyond, found.end
 
 
+def _matches(queue: QueueKeys, rows: Sequence[_Candidate], matching: Matching) -> Operation[list[_Candidate]]:
+    waits = yield from matching.read_waits(queue, (row.task for row in rows))
+    return [row for row in rows if matching(row.task, waits.get(row.task.id, ""))]
+
+
 def _without_future(task: ListedTask, now: float) -> ListedTask:
     """Returns a task with its time of enqueueing or archiving cleared, if that time is in the future."""
     # A wrong clock has written such a time. The task would seem newer than every snapshot, so bulk actions
@@ -517,7 +523,7 @@ def _purge_page(
     """Deletes the matching tasks of a page, except those that were enqueued after ``start``."""
     rows, is_last, end = yield from _read(queue, state, after, start, matching)
     page = Page(seen=len(rows))
-    chosen = [row for row in rows if row.task in start and matching(row.task)]
+    chosen = yield from _matches(queue, [row for row in rows if row.task in start], matching)
     if matching.adapted is not None:
         chosen = [row for row in chosen if is_adapted(row.raw) == matching.adapted]
     follow = yield from after_deletion(queue, {row.task.id: (row.raw, state) for row in chosen}, then)

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 
 from starlette.requests import Request
 
-from chronosd.inspector.ended import OUTCOMES, coverage, still_stored
+from chronosd.inspector.ended import OUTCOMES, coverage, end_of, still_stored
 from chronosd.inspector.inspector import EndedTasks, Inspector
 from chronosd.inspector.priority_queues import levels_of
 from chronosd.web.console.listing import number_in
@@ -64,6 +64,7 @@ async def search(
     Raises BrokerError and ValueError.
     """
     since, until = (_seconds(filters.get(name)) for name in ("since", "until"))
+    until = until and end_of(filters["until"], until)
 
     def read(inspector: Inspector) -> tuple[EndedTasks, set[tuple[str, str]]]:
         found = inspector.ended_tasks(

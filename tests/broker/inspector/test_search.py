@@ -176,3 +176,27 @@ def test_what_matches_is_run_or_deleted_up_to_an_instant(bench: Bench, inspector
     assert bench.look().waiting == ["b1"]
     assert inspector.purge("q", ["archived"], kind="k", text="a", until=150).moved == 1
     assert set(bench.look().sets[State.ARCHIVED]) == {"b2", "b3"}
+
+
+@pytest.mark.parametrize(
+    ("stored", "shown"),
+    [
+        ({"payload": b'{"order": 50, "lines": [1, 2]}'}, '"order":50'),
+        ({"payload": b'{"order": 50, "lines": [1, 2]}'}, '50,"lines":[1,2]'),
+        ({"payload": b'{"order":50}'}, '"order": 50'),
+        ({"payload": b'{"text":"%b","order":50}' % (b"x" * 100_000)}, '"order":50'),
+        ({"payload": '{"to":"a\u200bb"}'.encode()}, r"a\u200bb"),
+        ({"last_err": "\x1b[31mdeclined"}, r"\x1b[31mdeclined"),
+        ({"last_err": "1 validation error\n  day"}, "validation error day"),
+    ],
+    ids=["compact", "a list", "pretty", "long", "zero width", "a colour", "a line break"],
+)
+def test_a_text_as_a_page_shows_it_selects_the_same_task_for_a_search_and_an_action(
+    bench: Bench, inspector: Inspector, stored: dict[str, Any], shown: str
+) -> None:
+    put_in(bench, State.ARCHIVED, "wanted", **stored)
+    put_in(bench, State.ARCHIVED, "other", payload=b'{"order":5,"to":"ab"}', last_err="day: validation error")
+    assert ids(search(inspector, State.ARCHIVED, text=shown, brief=True)) == ["wanted"]
+    assert inspector.count_tasks("q", ["archived"], text=shown).states == {"archived": 1}
+    assert inspector.purge("q", ["archived"], text=shown).moved == 1
+    assert ids(search(inspector, State.ARCHIVED)) == ["other"]

@@ -75,6 +75,22 @@ def test_all_waits_are_shown(parent, inspector, bench_url, namespace):
     )
 
 
+@pytest.mark.parametrize("length", [1, 100_000], ids=["short", "long"])
+def test_the_name_of_a_signal_selects_its_task_on_pages_and_for_actions(
+    flow, inspector, bench_url, namespace, length
+):
+    wanted, other = (Gatherer(flow, args="x" * length) for _ in range(2))
+    wanted.sleep_in({"approve": Wait()})
+    other.sleep_in({"reject": Wait()})
+    for path in ("/waiting?q=approve", "/find?q=approve", "/queues/default?state=retry&text='approve'"):
+        listed = re.findall(r'href="[./]*tasks/default/([^"]+)"', page(bench_url, namespace, path))
+        assert listed == [wanted.id], path
+    assert inspector.purge("default", text="approve", sleeping=False).moved == 0
+    assert inspector.count_tasks("default", ["retry"], text="approve", sleeping=True).states == {"retry": 1}
+    assert inspector.purge("default", text="approve", sleeping=True).moved == 1
+    assert [task.id for task in inspector.search_tasks("default", "retry").tasks] == [other.id]
+
+
 def test_overlapping_sleeps_are_all_open(flow, parent, inspector):
     now = round(time.time())
     fields = {

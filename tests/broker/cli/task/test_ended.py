@@ -40,6 +40,21 @@ def test_ls_lists_records_as_a_table_or_as_json(call):
         assert [task["id"] for task in json.loads(call(f"ls --history {options} --json")[1])] == [expected]
 
 
+@pytest.mark.parametrize(
+    ("until", "count"),
+    [
+        ("2001-09-09T01:46Z", 3),
+        ("2001-09-09T03:46+02:00", 3),
+        ("2001-09-09T01:46:40Z", 2),
+        ("2001-09-09T03:46:40.1+02:00", 1),
+        ("1000000019", 2),
+    ],
+)
+def test_until_includes_the_minute_or_second_that_it_names(call, bench, until, count):
+    add(bench, [record(str(after_s), ended_at=1e9 + after_s) for after_s in (0, 0.999, 19.999, 20)])
+    assert len(json.loads(call(f"ls --history --until {until} --json")[1])) == count
+
+
 def test_an_empty_answer_is_explained_on_stderr(call, bench, other):
     code, out, err = call("ls --history --json")
     assert (code, out) == (0, "[]\n")

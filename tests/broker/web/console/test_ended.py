@@ -2,6 +2,8 @@
 
 import html
 import re
+from datetime import datetime
+from urllib.parse import quote
 
 import pytest
 
@@ -35,6 +37,21 @@ def test_the_page_filters_records_and_links_those_that_are_stored(bench, other, 
         filters | {"since=2020-01-01T00:00": "cb", "until=2020-01-01T00:00": "a"}
     ).items():
         assert rows(page(f"/history?{query}")) == list(expected), query
+
+
+def test_until_includes_its_own_minute(bench, page):
+    nine = datetime(2026, 3, 1, 9).timestamp()
+    add(bench, [record(str(after_s), ended_at=nine + after_s) for after_s in (-0.001, 0, 59.999, 60)])
+    assert rows(page("/history?since=2026-03-01T09:00&until=2026-03-01T09:00")) == ["59.999", "0"]
+
+
+@pytest.mark.parametrize("shown", ['"order":50', '"order": 50', r"\x1b[31mcard", "card declined by"])
+def test_a_record_is_found_by_a_text_as_a_page_shows_it(bench, page, shown):
+    wanted = record(
+        "wanted", args='{"order":50}', outcome="archived", ending="\x1b[31mcard declined\n  by us"
+    )
+    add(bench, [wanted, record("other", args='{"order":5,"n":50}', ending="declined by card")])
+    assert rows(page(f"/history?text={quote(shown)}")) == ["wanted"]
 
 
 def test_the_next_page_keeps_the_filter(bench, page):
