@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import pairwise
-from math import asin, log, sqrt
+from itertools import accumulate, zip_longest
+from math import asin, inf, sqrt
 
 from chronosd.broker.admin.history import HistoryPoint, KindCounts
 from chronosd.ipc.metrics import BOUNDS_S
@@ -30,14 +30,10 @@ _NOISE_SHARE = 0.05
 """Added to the shares of failures in `Change.severity`, so that a rise between tiny shares counts little."""
 _MIN_RISE = 0.01
 _MIN_SLOWDOWN = 1.5
-_SLOWDOWN_ERRORS = 2.3
-"""The number of standard errors by which a slowdown must stand out.
-
-With samples of 20 long-tailed run times, this gives 2 % false alarms.
-"""
+_SLOWDOWN_ERRORS = 2.0
+"""The number of standard errors by which the later run times must rank above the earlier ones."""
 _RISE_ERRORS = 2.0
 """The number of standard errors by which a rise in the share of failures must stand out."""
-_BUCKETS_S = tuple(pairwise((0, *BOUNDS_S, 2 * BOUNDS_S[-1])))
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,14 +52,13 @@ class Change:
     @property
     def is_slower(self) -> bool:
         """Whether the mean run time has grown by half, and by more than chance explains."""
-        # Both sides share one estimate of the spread. A small side that happens to lack slow attempts would
-        # otherwise look both fast and precise.
         if self.slowdown < _MIN_SLOWDOWN:
             return False
-        sides = self.before.run_times, self.after.run_times
-        variance = sum(sum(side) * _relative_variance(side) for side in sides) / sum(map(sum, sides))
-        error = sqrt(variance * sum(1 / sum(side) for side in sides))  # of the logarithm of `slowdown`
-        return log(self.slowdown) >= _SLOWDOWN_ERRORS * error
+        if _rank_score(self.before.run_times, self.after.run_times) >= _SLOWDOWN_ERRORS:
+            return True
+        # Ranks cannot see a slowdown within one bucket, such as from 70s to 280s.
+        before_s, after_s = self.before.mean_s or 0.0, _least_usual_mean_s(self.after)
+        return (after_s + _NOISE_S) / (before_s + _NOISE_S) >= _MIN_SLOWDOWN
 
     @property
     def fails_more(self) -> bool:
@@ -84,13 +79,26 @@ class Change:
         return max(slowdown, rise if self.fails_more else 0.0)
 
 
-def _relative_variance(run_times: Sequence[int]) -> float:
-    """A histogram's variance divided by its squared mean, if run times are uniform within each bucket."""
-    total = squares = 0.0
-    for count, (low, high) in zip(run_times, _BUCKETS_S, strict=False):
-        total += count * (low + high) / 2
-        squares += count * (low * low + low * high + high * high) / 3
-    return sum(run_times) * squares / total**2 - 1
+def _rank_score(before: Sequence[int], after: Sequence[int]) -> float:
+    """By how many standard errors the histogram ``after`` ranks above ``before``.
+
+    This is the z-score of the Mann-Whitney U test. It has no correction for ties, with which a single
+    attempt outside an otherwise shared bucket would stand out.
+    """
+    pairs, total = sum(before) * sum(after), sum(before) + sum(after)
+    wins, faster = 0.0, 0
+    for earlier, later in zip_longest(before, after, fillvalue=0):
+        wins += later * (faster + earlier / 2)
+        faster += earlier
+    return (wins - pairs / 2) / sqrt(pairs * (total + 1) / 12)
+
+
+def _least_usual_mean_s(counts: KindCounts) -> float:
+    """A lower bound for the mean run time without the attempts above the median's bucket."""
+    usual = next(seen for seen in accumulate(counts.run_times) if 2 * seen >= sum(counts.run_times))
+    buckets = zip(accumulate(counts.run_times), counts.run_times, (*BOUNDS_S, inf), strict=False)
+    slower_s = sum(count * bound for seen, count, bound in buckets if count and seen > usual)
+    return (counts.run_ms / 1000 - slower_s) / usual
 
 
 def _stabilized_share(counts: KindCounts) -> float:

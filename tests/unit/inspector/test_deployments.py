@@ -150,6 +150,17 @@ def test_a_certain_slowdown_counts_only_from_a_half_on(after_s: float, is_slower
     assert Change(timed([1.0] * 5000), timed([after_s] * 5000)).is_slower is is_slower
 
 
+@pytest.mark.parametrize("slow_s", [8, 50, 290, 3000, 100_000])
+@pytest.mark.parametrize("before", [20, 40, 400, 4000])
+def test_one_very_slow_attempt_among_forty_is_no_slowdown(before: int, slow_s: float) -> None:
+    change = Change(timed([0.2] * before), timed([0.2] * 39 + [slow_s]))
+    assert (change.slowdown > 1.5, change.is_slower) == (True, False)
+
+
+def test_a_slowdown_within_one_bucket_is_found() -> None:
+    assert Change(timed([70] * 20), timed([280] * 19 + [310])).is_slower
+
+
 def test_one_slow_attempt_ranks_below_a_smaller_slowdown_of_all() -> None:
     before = timed([0.2] * 20)
     outlier, steady = Change(before, timed([0.2] * 19 + [8])), Change(before, timed([0.4] * 20))

@@ -117,6 +117,16 @@ def test_a_change_that_one_slow_attempt_explains_is_not_red(bench: Bench, bench_
     assert "<span>200ms → 500ms</span>" in page(bench_url, bench.namespace.prefix, "/kinds")
 
 
+def test_one_very_slow_attempt_among_forty_is_not_red(bench: Bench, bench_url: str) -> None:
+    daemon = Reporter(bench, "a-1", recently(bench))
+    for last_s, reloads in ((0.2, 0), (0.2, 1), (292.2, 0)):
+        daemon.run("send", 0.2, 39)
+        daemon.run("send", last_s)
+        daemon.totals.add(RELOADS, "success", n=reloads)
+        daemon.report()
+    assert "<span>200ms → 7.5s</span>" in page(bench_url, bench.namespace.prefix, "/kinds")
+
+
 def test_a_kind_that_has_stopped_since_a_reload_is_marked(bench: Bench, bench_url: str) -> None:
     daemon = Reporter(bench, "a-1", recently(bench))
     for attempts, reloads in ((30, 0), (0, 1), (0, 0), (0, 0)):
