@@ -1,4 +1,4 @@
-"""What ``chronosd enqueue`` reads from stdin: one document, or JSON Lines."""
+"""What ``chronosd enqueue`` reads from stdin, and what it stores with and without the application's code."""
 
 import io
 import json
@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from chronosd.broker.admin.kinds import Publication, PublishedKind
 from chronosd.cli.main import main
 from chronosd.inspector import Inspector
 from tests.support.waiting import LONG_S
@@ -93,10 +94,17 @@ def test_a_duplicate_is_named_and_the_other_lines_are_enqueued(enqueue):
     assert done.out.startswith("3 tasks  k  q  pending")
 
 
-def test_when_redis_fails_the_lines_in_doubt_are_named(enqueue, tmp_path):
+def test_when_redis_fails_the_lines_in_doubt_are_named(enqueue, bench):
+    bench.redis.set(bench.namespace.queue("damaged").stream, "not a stream")
+    done = enqueue(LINES, "-q", "damaged")
+    assert done.code != 0
+    assert "stopped in lines 1 to 500" in done.err
+
+
+def test_nothing_is_sent_if_the_declarations_cannot_be_read(enqueue, tmp_path):
     done = enqueue(LINES, url=f"unix://{tmp_path}/s")
     assert done.code == 3
-    assert "stopped in lines 1 to 500" in done.err
+    assert "could not read the declarations" in done.err
 
 
 @pytest.mark.parametrize("row", [b"null,", b"null,\n"])
@@ -146,3 +154,113 @@ def test_a_wrong_option_of_flow_control_enqueues_nothing(enqueue, bench, words, 
     assert done.code != 0
     assert said in done.err
     assert bench.look().hashes == {}
+
+
+# -- with and without the application's code -------------------------------------------------------------
+
+APPLICATION = """
+from datetime import date
+from decimal import Decimal
+from typing import Annotated
+
+from chronosd import Kind, Task, handler
+from pydantic import BaseModel, BeforeValidator, PlainSerializer
+
+print("imported")  # must not be mistaken for a reply
+with open(__file__ + ".imports", "a") as imports:
+    imports.write("x")
+
+def decrypt(value):
+    return value["cipher"][::-1] if isinstance(value, dict) else value
+
+class Account(BaseModel):
+    iban: Annotated[str, PlainSerializer(lambda text: {"cipher": text[::-1]}), BeforeValidator(decrypt)]
+"""
+FUNCTION = """
+@handler("k", key=lambda n=0, **_: f"key-{n}")
+def k(n: int = 0, day: date | None = None, amounts: list[Decimal] = [], share: float = 0,
+      account: Account | None = None): ...
+"""
+
+
+@pytest.fixture
+def with_code(tmp_path, bench_url):
+    """Writes an application, and returns the options that name its configuration."""
+
+    def write(source=FUNCTION, **keys):
+        (tmp_path / "enqueue_application.py").write_text(APPLICATION + source)
+        keys = {"redis": bench_url, "queues": ["q"], "handlers": ["enqueue_application"], **keys}
+        (tmp_path / "chronos.yaml").write_text(json.dumps({"declarations": False, **keys}))
+        return "-c", str(tmp_path / "chronos.yaml")
+
+    return write
+
+
+@pytest.mark.parametrize(
+    ("text", "stored"),
+    [
+        (b'{"amounts": [12345678901234567.89, 1.10]}', {"amounts": ["12345678901234567.89", "1.10"]}),
+        (b'{"account": {"iban": "DE89"}}', {"account": {"iban": {"cipher": "98ED"}}}),
+    ],
+)
+def test_the_code_encodes_the_arguments(enqueue, with_code, text, stored):
+    stored = {"n": 0, "day": None, "amounts": [], "share": 0, "account": None} | stored
+    assert enqueue(text, *with_code()).stored == [stored]
+    assert enqueue(text, *with_code(), "--count", "2").stored == [stored] * 3
+
+
+def test_the_code_encodes_the_arguments_of_a_handler_that_takes_the_task(enqueue, with_code):
+    words = with_code('@Kind("k").handler\ndef k(task: Task[Account]): ...')
+    assert enqueue(b'{"iban": "DE89"}', *words).stored == [{"iban": {"cipher": "98ED"}}]
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        (b'{"day": "2027-02-30"}', "day"),
+        (b'{"day": 1803772800}', "expected a date"),
+        (b'{"share": 12345678901234567.89}', "would be rounded"),
+        (b'{"amuonts": []}', "it has n, day, amounts"),
+    ],
+)
+def test_the_code_rejects_a_line_and_nothing_is_enqueued(enqueue, with_code, line, said):
+    done = enqueue(LINES + line, *with_code())
+    assert (done.code, done.stored) == (2, [])
+    assert "line 1201: " in done.err
+    assert said in done.err
+
+
+def test_the_code_is_loaded_once_and_computes_the_key_of_each_line(enqueue, with_code, bench, tmp_path):
+    assert [args["n"] for args in enqueue(LINES, *with_code(declarations=True)).stored] == [*range(1200)]
+    assert {one["key"] for one in bench.look().hashes.values()} == {f"key-{n}" for n in range(1200)}
+    assert (tmp_path / "enqueue_application.py.imports").read_text() == "x"
+
+
+def test_code_that_hangs_is_given_up(enqueue, with_code):
+    done = enqueue(b"{}", *with_code("import time; time.sleep(600)", startup_timeout="1s"))
+    assert (done.code, done.stored) == (1, [])
+    assert "did not respond within startup_timeout" in done.err
+
+
+@pytest.mark.parametrize("number", [b"12345678901234567.89", b"0.1000000000000000001", b"1e-400"])
+@pytest.mark.parametrize("before", [b"", b"1\n"], ids=["document", "lines"])
+def test_without_the_code_no_number_is_rounded(enqueue, before, number):
+    done = enqueue(b"%s[%s]" % (before, number))
+    assert (done.code, done.stored) == (2, [])
+    assert f"{number.decode()} would be rounded" in done.err
+
+
+@pytest.mark.parametrize("code", ["no file", "not installed", "broken"])
+@pytest.mark.parametrize("lines", [1, 2])
+def test_without_the_code_only_a_kind_with_serializers_is_rejected(enqueue, with_code, bench, code, lines):
+    words = {
+        "no file": lambda: (),
+        "not installed": lambda: with_code(handlers=["not_installed"]),
+        "broken": lambda: with_code("import missing_library"),
+    }[code]()
+    assert enqueue(b"[1.5]\n" * lines, *words).stored == [[1.5]] * lines
+    kinds = {"k": PublishedKind(serialized=["Account.iban"])}
+    bench.run(Publication(bench.namespace, ["q"], kinds).store())
+    done = enqueue(b'{"iban": "DE89"}\n' * lines, *words)
+    assert (done.code, done.stored) == (2, [[1.5]] * lines)
+    assert "has a serializer for Account.iban" in done.err

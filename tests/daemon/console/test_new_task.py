@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import html
+import json
 import re
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
@@ -11,6 +14,7 @@ from chronosd import Client, State
 from chronosd.inspector.operations import declared_kinds
 from tests.support.apps.celery_project import CeleryProject
 from tests.support.apps.django_project import run_in_project, write_project
+from tests.support.daemons import fork_server
 from tests.support.interfaces.browser import expect, log_in
 from tests.support.interfaces.views import form_with
 from tests.support.servers.monitor import Monitor
@@ -26,21 +30,9 @@ HANDLERS = """
         return customer.upper()
 """
 
-SERIALIZED = """
-    from typing import Annotated
-
-    from chronosd import handler
-    from pydantic import BaseModel, PlainSerializer
-
-    class Account(BaseModel):
-        iban: Annotated[str, PlainSerializer(str.upper)]
-
-    @handler("verify")
-    def verify(account: Account) -> None: ...
-"""
-
 ENCRYPTED = """
     from datetime import date
+    from decimal import Decimal
     from typing import Annotated
 
     from chronosd import handler
@@ -55,6 +47,22 @@ ENCRYPTED = """
     @handler("debit")
     def debit(account: Account, day: date) -> bool:
         return account.iban == "DE89"
+
+    @handler("refund", key=lambda customer, **_: customer, max_retry=2, retention="1d")
+    def refund(customer: str, amounts: list[Decimal], reason: str = "none") -> str:
+        return " ".join(map(str, amounts))
+"""
+
+SLOW = """
+    import time
+
+    from chronosd import handler
+
+    time.sleep(10)
+
+    @handler("double")
+    def double(number: int) -> int:
+        return 2 * number
 """
 
 DJANGO_TASKS = """
@@ -85,6 +93,127 @@ class Session(httpx.Client):
         fields = dict(form_with(self.get("actions"), 'name="token"'))
         return self.post("do", data=fields | {"do": "enqueue", "kind": kind})
 
+    def form(self, kind):
+        """The hidden fields of a kind's form, once a worker has published the kind."""
+        question = wait_until(lambda: (page := self.press(kind)).status_code == 200 and page)
+        return dict(form_with(question, "<textarea"))
+
+    def form_for_copy(self, task):
+        button = dict(form_with(self.get(f"tasks/{task.queue}/{task.id}"), "Enqueue a copy"))
+        return dict(form_with(self.post("do", data=button | {"do": "enqueue"}), "<textarea"))
+
+
+@pytest.fixture
+def bank(daemon, inspector):
+    http = CONSOLE | {"enqueue": {"debit": {}, "refund": {}}}
+    config = {"handlers": ["handlers"], "queues": ["default", "tenants2"], "http": http}
+    inspector.pause_key("tenants2", "other")  # idle workers notice a queue's first paused key late
+    one = daemon(handlers=ENCRYPTED, config=config).start()
+    wait_until(lambda: declared_kinds(inspector))
+    return one
+
+
+@pytest.fixture
+def session(bank):
+    with Session(bank) as session:
+        yield session
+
+
+@pytest.mark.parametrize("day", ['"2027-02-30"', "1803772800"])
+def test_a_wrong_date_is_refused_and_the_input_is_kept(session, inspector, day):
+    form = session.form("debit") | {"value": f'{{"account": {{"iban": "DE89"}}, "day": {day}}}'}
+    answer = session.post("do", data=form)
+    assert re.search(r'role="alert">Not done: [^<]*day', answer.text)
+    assert form["value"] in html.unescape(answer.text)
+    assert not [action for action in inspector.actions() if action.action == "enqueue"]
+
+
+def test_decimals_in_a_list_keep_their_digits_and_the_key_is_computed(session, client, inspector):
+    form = session.form("refund") | {"value": '{"customer": "acme", "amounts": [12345678901234567.89, 1.10]}'}
+    session.post("do", data=form | {"option-key": "other"})
+    assert client.result(form["id"], timeout=LONG_S) == "12345678901234567.89 1.10"
+    task = inspector.find_task(form["id"])
+    assert task.args["amounts"] == ["12345678901234567.89", "1.10"]
+    assert (task.key, task.message.max_retry, task.message.retention) == ("acme", 2, 86_400)
+
+
+def test_an_encrypted_field_is_stored_encrypted_and_is_not_logged(bank, session, client, inspector):
+    form = session.form("debit") | {"value": '{"account": {"iban": "DE89"}, "day": "2027-02-28"}'}
+    session.post("do", data=form)
+    assert client.result(form["id"], timeout=LONG_S) is True
+    assert inspector.find_task(form["id"]).args["account"] == {"iban": {"cipher": "98ED"}}
+    assert "DE89" not in bank.log_text()
+
+
+def test_the_form_and_the_command_store_what_the_function_stores(bank, session, inspector, redis, ns):
+    value = '{"amounts": [12345678901234567.89], "customer": "acme"}'
+    form = session.form("refund") | {"value": value}
+    session.post("do", data=form)
+    by_command = bank.run_command("enqueue", "refund", value, "--declarations").stdout.split()[0]
+    code = "from handlers import *; print(refund.enqueue('acme', [Decimal('12345678901234567.89')]).id)"
+    by_function = fork_server.run("-c", code, cwd=bank.directory, env=bank.environment, timeout_s=LONG_S)
+
+    def stored(task_id):
+        fields = redis.hgetall(ns.queue("default").task(task_id))
+        message = json.loads(fields[b"msg"])
+        return message["payload"], message["max_retry"], fields.get(b"key"), fields.get(b"defaults")
+
+    assert stored(form["id"]) == stored(by_command) == stored(by_function.stdout.strip())
+
+
+def test_a_copy_encrypts_a_corrected_field(session, client, inspector):
+    args = {"account": {"iban": {"cipher": "00ED"}}, "day": "2027-02-28"}
+    original = client.enqueue("debit", args, retention="1h")
+    assert client.result(original, timeout=LONG_S) is False
+    form = session.form_for_copy(original)
+    session.post("do", data=form | {"value": json.dumps(args | {"account": {"iban": "DE89"}})})
+    assert inspector.find_task(form["id"]).args["account"] == {"iban": {"cipher": "98ED"}}
+
+
+def test_a_copy_stays_in_the_queue_where_its_key_is_paused(session, client, inspector):
+    args = {"account": {"iban": {"cipher": "98ED"}}, "day": "2027-02-28"}
+    original = client.enqueue("debit", args, queue="tenants2", key="globex", retention="1h")
+    client.result(original, timeout=LONG_S)
+    inspector.pause_key("tenants2", "globex", "1h")
+    form = session.form_for_copy(original)
+    session.post("do", data=form | {"value": json.dumps(args)})
+    client.result(client.enqueue("debit", args, queue="tenants2", retention="1h"), timeout=LONG_S)
+    copy = inspector.find_task(form["id"])
+    assert (copy.queue, copy.key, copy.state) == ("tenants2", "globex", State.PENDING)
+    inspector.resume_key("tenants2", "globex")
+    assert client.result(form["id"], timeout=LONG_S) is True
+
+
+@pytest.mark.slow
+@pytest.mark.browser
+def test_a_copy_for_another_account_gets_the_key_of_that_account(bank, tab, client, inspector):
+    original = client.enqueue("refund", {"customer": "acme", "amounts": []}, key="acme", retention="1h")
+    client.result(original, timeout=LONG_S)
+    page = tab()
+    log_in(page, bank, f"tasks/default/{original.id}")
+    page.get_by_role("button", name="Enqueue a copy").click()
+    arguments = page.get_by_label("Arguments, as JSON")
+    arguments.fill(arguments.input_value().replace("acme", "globex"))
+    page.get_by_role("button", name="Enqueue").click()
+    expect(page.get_by_role("status")).to_contain_text("The task is enqueued.")
+    assert inspector.find_task(page.locator(".head .id").inner_text()).key == "globex"
+
+
+@pytest.mark.slow
+def test_an_application_that_takes_ten_seconds_to_import_gets_one_task_from_a_double_click(
+    daemon, client, inspector
+):
+    http = CONSOLE | {"enqueue": {"double": {}}}
+    one = daemon(handlers=SLOW, config={"handlers": ["handlers"], "workers": 1, "http": http})
+    with Session(one.start(timeout_s=3 * LONG_S)) as session, ThreadPoolExecutor(2) as threads:
+        form = session.form("double") | {"value": '{"number": "21"}'}
+        clicks = [threads.submit(session.post, "do", data=form, timeout=3 * LONG_S) for _ in range(2)]
+        assert session.get("kinds").status_code == 200
+        assert {click.result().headers["location"] for click in clicks} == {f"./tasks/default/{form['id']}"}
+    assert client.result(form["id"], timeout=LONG_S) == 42
+    assert inspector.find_task(form["id"]).args == {"number": 21}
+    assert [action.action for action in inspector.actions()] == ["enqueue"]
+
 
 @pytest.mark.slow
 @pytest.mark.browser
@@ -101,9 +230,8 @@ def test_an_operator_corrects_a_mistake_and_gets_the_result(daemon, tab, inspect
     arguments = page.get_by_label("Arguments, as JSON")
     expect(arguments).to_have_value(re.compile(r'{\s*"customer": null\s*}'))
     arguments.fill('{"costumer": "planted"}')
-    page.get_by_label("key, which").fill("planted-key")
     page.get_by_role("button", name="Enqueue").click()
-    expect(page.get_by_role("alert")).to_contain_text("did you mean 'customer'?")
+    expect(page.get_by_role("alert")).to_contain_text("it has customer, token")
     arguments.fill(arguments.input_value().replace("costumer", "customer"))
     page.get_by_role("button", name="Enqueue").click()
     expect(page.locator("h1")).to_have_text("<i>a/b</i>")
@@ -145,8 +273,7 @@ def test_a_task_of_celery_runs_once_and_its_arguments_are_not_logged(
     http = CONSOLE | {"enqueue": {"shop.record": {"queue": "feeds"}}}
     options = {"redis_url": redis_url, "namespace": namespace, "workers": 1, "history": {}}
     with CeleryProject(tmp_path, http=http, **options) as one, Session(one.start()) as session:
-        question = wait_until(lambda: (page := session.press("shop.record")).status_code == 200 and page)
-        form = dict(form_with(question, "<textarea"))
+        form = session.form("shop.record")
         assert "Not done" in session.post("do", data=form | {"value": '{"planted": 1}'}).text
         form["value"] = '{"kwargs": {"label": "planted"}}'
         url = session.post("do", data=form).headers["location"]
@@ -154,7 +281,7 @@ def test_a_task_of_celery_runs_once_and_its_arguments_are_not_logged(
         sent_id = re.search(r'find\?q=([\w-]+)">Show Celery', session.get(url.removeprefix("./")).text)[1]
         wait_until(lambda: inspector.ended_tasks(task_id=sent_id, outcome="succeeded").tasks)
 
-        assert session.post("do", data=form).headers["location"] == url
+        assert session.post("do", data=form | {"value": "{}"}).headers["location"] == url
         assert one.stop() == 0
         assert not any(queue.pending for queue in inspector.stats_of(["feeds", "celery"]))
         assert [entry.note for entry in one.ledger.entries("start")] == ["planted"]
@@ -172,15 +299,14 @@ def test_a_task_of_celery_that_is_run_again_is_not_said_to_have_succeeded(
     with CeleryProject(tmp_path, **options) as one, Session(one.start()) as session:
         wait_until(lambda: declared_kinds(inspector))
         task = client.enqueue("shop.fail_unless", {"args": ["missing"]}, queue="celery", retention="1h")
-        fields = dict(form_with(session.get("actions"), 'name="token"'))
-        fields |= {"do": "run", "queue": "celery", "task": task.id, "sure": "yes"}
 
         def run_again():
             client.result(task, timeout=LONG_S)
+            fields = dict(form_with(session.get(f"tasks/celery/{task.id}"), "Run again")) | {"do": "run"}
             text = session.post("do", data=fields, follow_redirects=True).text
             return "has not finished yet" not in text and text  # the console waits only for a second
 
-        assert f"Task {task.id} was sent to Celery." in wait_until(run_again)
+        assert f"Task {task.id} (shop.fail_unless) was sent to Celery." in wait_until(run_again)
 
 
 def test_a_task_of_celery_that_a_program_enqueues_by_name_has_no_result(tmp_path, redis_url, namespace):
@@ -194,13 +320,11 @@ def test_a_task_of_celery_that_a_program_enqueues_by_name_has_no_result(tmp_path
         assert client.result(task, timeout=LONG_S) is None
 
 
-def test_a_worker_publishes_the_fields_whose_serializers_the_form_bypasses_and_the_types(daemon, inspector):
-    one = daemon()
-    one.write_handlers(SERIALIZED)
-    one.write_config({"handlers": ["handlers"]})
-    one.start()
-    published = wait_until(lambda: declared_kinds(inspector))["verify"]
-    assert (published.serialized, published.types) == (("Account.iban",), {"account": "Account"})
+@pytest.mark.usefixtures("bank")
+def test_a_worker_publishes_the_types_and_the_fields_that_have_serializers(inspector):
+    published = declared_kinds(inspector)["debit"]
+    assert published.serialized == ("Account.iban",)
+    assert published.types == {"account": "Account", "day": "date"}
 
 
 @pytest.mark.django6
@@ -214,8 +338,7 @@ def test_a_task_of_django_gets_the_options_of_its_enqueue_but_a_call_by_name_doe
     )
     write_project(one.directory, {"tasks.py": DJANGO_TASKS}, "")
     with Session(one.start()) as session:
-        question = wait_until(lambda: (page := session.press(kind)).status_code == 200 and page)
-        form = dict(form_with(question, "<textarea"))
+        form = session.form(kind)
         session.post("do", data=form | {"value": '{"kwargs": {"days": 365}}'})
         wait_until(lambda: "<dt>priority<dd>7" in session.get(f"kinds/{kind}").text)
     own_id = run_in_project(one, "from shop.tasks import purge\nfound = purge.enqueue(days=365).id")
@@ -236,5 +359,5 @@ def test_without_the_key_nothing_is_imported_or_read_for_the_form(daemon, redis_
         assert session.press("noop").status_code == 403
     imported = re.findall(r"\| +(chronosd\.\S+)", one.log_text())
     assert "chronosd.web.console.kinds" in imported
-    assert not [name for name in imported if re.search(r"new_task|inspector\.(enqueue|argument_check)", name)]
+    assert not [name for name in imported if re.search(r"new_task|inspector\.(enqueue|drafting)", name)]
     assert ["HGETALL", f"{namespace}:kinds"] not in seen.commands

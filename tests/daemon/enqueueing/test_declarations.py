@@ -27,7 +27,7 @@ def order():
 CONFIG = {"handlers": ["handlers"], "queues": ["default", "mail"]}
 
 
-def test_the_command_and_a_handler_apply_them(daemon, redis, ns):
+def test_the_command_and_a_handler_apply_them(daemon, redis, ns, inspector):
     one = daemon(handlers=HANDLERS, config=CONFIG, declarations=True).start()
     wait_until(lambda: redis.exists(ns.kinds), what="the publication")
 
@@ -42,7 +42,7 @@ def test_the_command_and_a_handler_apply_them(daemon, redis, ns):
     assert "holds the unique lock" in second.stderr
     assert "duplicate of task" in enqueue("pay", '{"account": "b"}\n{"amount": 1, "account": "b"}').stderr
     assert "declares unique" in enqueue("pay", "--count", "2").stderr
-    assert "--key" in enqueue("book", '{"account": "a"}').stderr
+    assert inspector.find_task(enqueue("book", '{"account": "a"}').stdout.split()[0]).key == "a"
     assert " ledger " in enqueue("book", '{"account": "a"}', "--key", "a").stdout
     assert " default " in enqueue("book", '{"account": "a"}', "--no-declarations").stdout
     enqueue("order")
@@ -156,3 +156,11 @@ def test_every_form_of_schedule_skips_for_a_task_with_equal_arguments(daemon, cl
     for name in names:
         assert "is unique" in running.run_command("schedule", "run", name).stderr
     assert inspector.queue_stats("default").pending == len(names)
+
+
+def test_without_the_code_the_command_asks_for_a_computed_key(daemon, redis, ns):
+    one = daemon(handlers=HANDLERS, config=CONFIG, declarations=True).start()
+    wait_until(lambda: redis.exists(ns.kinds), what="the publication")
+    (one.directory / "handlers.py").unlink()
+    assert "--key" in one.run_command("enqueue", "book", '{"account": "a"}').stderr
+    assert " ledger " in one.run_command("enqueue", "book", '{"account": "a"}', "--key", "a").stdout

@@ -1,0 +1,99 @@
+"""Reading the JSON that an operator has entered, without changing a value."""
+
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Annotated, Any
+
+import pytest
+from pydantic import AfterValidator, BaseModel, PlainSerializer, TypeAdapter
+
+from chronosd.errors import InvalidPayload, InvalidTask
+from chronosd.values.entered import check_copy, check_dates, read_plain, read_typed
+
+LONG = "12345678901234567.89"
+
+
+class Order(BaseModel):
+    amount: Decimal
+    share: float = 0
+
+
+def read_as(hint, text):
+    """Returns the value and its encoded form, and the function that has read it."""
+    adapter = TypeAdapter(hint)
+
+    def read(payload):
+        try:
+            return adapter.validate_json(payload)
+        except ValueError as error:
+            raise InvalidPayload(str(error)) from None
+
+    value = read_typed(text, read)
+    return value, adapter.dump_json(value), read
+
+
+@pytest.mark.parametrize(
+    ("hint", "text", "encoded"),
+    [
+        (list[Decimal], f"[{LONG}, 1.10, 7]", f'["{LONG}","1.10","7"]'),
+        (dict[str, Decimal | None], f'{{"{LONG}": -{LONG}}}', f'{{"{LONG}":"-{LONG}"}}'),
+        (Order, '{"amount": 0.10, "share": 0.10}', '{"amount":"0.10","share":0.1}'),
+        (tuple[str, Decimal], '["a \\" 1.50", 1.50]', '["a \\" 1.50","1.50"]'),
+        (list[int], "[9007199254740993]", "[9007199254740993]"),
+        (Any, "[0.1, 1.50, 1e2]", "[0.1,1.5,100.0]"),
+    ],
+)
+def test_numbers_keep_their_value_and_decimals_their_digits(hint, text, encoded):
+    assert read_as(hint, text)[1].decode() == encoded
+
+
+@pytest.mark.parametrize(
+    ("hint", "text"),
+    [
+        (float, LONG),
+        (float, "9007199254740993"),
+        (int, "9007199254740993.0"),
+        (Any, f"[{LONG}]"),
+        (Order, f'{{"amount": {LONG}, "share": {LONG}}}'),
+        (float, "1e-400"),
+    ],
+)
+def test_a_number_that_would_be_rounded_is_rejected(hint, text):
+    with pytest.raises(InvalidTask, match="would be rounded"):
+        read_as(hint, text)
+
+
+def test_without_a_type_only_a_number_that_changes_is_rejected():
+    assert read_plain(f'[0.1, 1.50, 9007199254740993, "{LONG}"]') == [0.1, 1.5, 9007199254740993, LONG]
+    with pytest.raises(InvalidTask, match="would be rounded"):
+        read_plain("1e99999999999999999999999")
+
+
+@pytest.mark.parametrize(
+    ("hint", "text"),
+    [(datetime, "20270228"), (datetime, '"20270228"'), (list[datetime], "[1803772800000]"), (date, "0")],
+)
+def test_a_number_is_not_taken_for_a_date(hint, text):
+    with pytest.raises(InvalidTask, match="expected a date"):
+        check_dates(text, *read_as(hint, text)[:2])
+
+
+def test_a_number_beside_a_date_is_accepted():
+    text = '[0, "1970-01-01"]'
+    check_dates(text, *read_as(tuple[int, date], text)[:2])
+
+
+class Masked(BaseModel):
+    card: Annotated[str, PlainSerializer(lambda text: f"<{text}>")]
+
+
+class Decrypted(BaseModel):
+    card: Annotated[str, AfterValidator(lambda text: text.removeprefix("cipher:"))]
+
+
+@pytest.mark.parametrize(
+    ("model", "text"), [(Masked, '{"card": "<1>"}'), (Decrypted, '{"card": "cipher:1"}')]
+)
+def test_a_copy_is_rejected_if_a_stored_value_would_be_encoded_twice_or_stay_decoded(model, text):
+    with pytest.raises(InvalidTask, match=r"^args\.card: "):
+        check_copy(text, *read_as(model, text))
