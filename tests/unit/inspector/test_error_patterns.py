@@ -82,6 +82,13 @@ def test_a_word_with_twenty_values_is_a_name() -> None:
     assert rows(errors[:20]) == {"E: no user … in /home (…)": 20}
 
 
+def test_names_in_two_places_share_a_row_if_one_error_could_have_both() -> None:
+    errors = [f"E: from {name} to shop" for name in NAMES[:20]] + [
+        f"E: from bank to {name}" for name in NAMES[:20]
+    ]
+    assert rows([*errors, "E: from bank to shop"]) == {"E: from … to …": 41}
+
+
 def test_a_name_never_stands_for_a_status() -> None:
     errors = [f"E: gateway said {word}" for word in (*NAMES[:20], "503", "503", "401")]
     assert rows(errors) == {"E: gateway said …": 20, "E: gateway said 503": 2, "E: gateway said 401": 1}
@@ -91,20 +98,20 @@ def random_letters(rng: random.Random) -> list[ListedTask]:
     """Returns dead letters whose errors are nearly alike, so that patterns with gaps overlap."""
     words = ["card", "declined", "gateway", "status", "503", "401", "…", "a@b.example", "/var/x", "é"]
     fillers = [
-        lambda: rng.choice(NAMES),
+        *[lambda: rng.choice(NAMES)] * 3,
         lambda: rng.choice(NAMES[:21]),
         lambda: rng.choice(words),
         lambda: f"req-{rng.randrange(1000)}",
         lambda: f"https://{rng.choice(NAMES)}.example/{rng.choice(NAMES)}",
     ]
-    base = rng.choices(words, k=rng.randint(1, 5))
+    base = rng.choices(words, k=rng.randint(1, 4))
     letters: list[ListedTask] = []
-    for _ in range(rng.randint(1, 8)):
-        template = [rng.choice(words) if rng.random() < 0.2 else word for word in base]
-        slots = {rng.randrange(len(base)): rng.choice(fillers) for _ in range(rng.randint(0, 2))}
+    for _ in range(rng.randint(4, 10)):
+        template = [rng.choice(words) if rng.random() < 0.1 else word for word in base]
+        slots = {rng.randrange(len(base)): rng.choice(fillers) for _ in range(rng.choice([0, 1, 1, 1, 2]))}
         start, separator = rng.choice(["OSError: ", "OSError: ", ""]), rng.choice([" ", ": ", "="])
         kinds, queues = rng.choice(["k", "l", "kl"]), rng.choice(["q", "r", "qr"])
-        for _ in range(rng.choice([1, 5, 30, 120])):
+        for _ in range(rng.choice([1, 5, 30, 60])):
             text = separator.join(slots[at]() if at in slots else word for at, word in enumerate(template))
             letters.append(letter(len(letters), start + text, rng.choice(kinds), rng.choice(queues)))
     rng.shuffle(letters)
