@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import pickle
 import traceback
@@ -13,6 +14,7 @@ from chronosd import framework
 from chronosd.client.catalog import bound_call, describe
 from chronosd.client.draft import Draft, Drafter
 from chronosd.errors import ChronosError, InvalidPayload, InvalidTask, PayloadTooLarge
+from chronosd.handlers.dead_letter_args import letter_without
 from chronosd.handlers.kind import Kind
 from chronosd.handlers.loading.adapter import OtherPool
 from chronosd.handlers.loading.green_threads import patch_if_green
@@ -22,7 +24,9 @@ from chronosd.inspector.drafting import NoHandler, NotLoaded
 from chronosd.linux import IS_UNIX
 from chronosd.task import State
 from chronosd.values.entered import check_copy, check_dates, read_typed
+from chronosd.values.known_keys import KnownKeys, known_keys
 from chronosd.values.round_trip import encode_exactly
+from chronosd.wording import first_names, shortened
 
 if TYPE_CHECKING:
     from chronosd.config.schema import Config
@@ -99,8 +103,13 @@ def _drafts(
     if declarations and handler.declaration:
         kind.options = handler.declaration.kind.options
     arguments = handler.declaration.arguments if handler.declaration else None
+    known = None
+    with suppress(Exception):  # a type may build any schema
+        known = known_keys(handler.args_form) if handler.args_form else None
     try:
         for text in texts:
+            if known is not None:
+                _check_fields(known, text)
             value = read_typed(text, handler.validate)
             if arguments is None:
                 payload = encode_exactly(handler.args_type, value, "args", drafter.max_payload)
@@ -119,3 +128,12 @@ def _drafts(
         yield InvalidTask(f"{error}; it has {', '.join(names) or 'none'}")
     except (InvalidTask, InvalidPayload) as error:
         yield InvalidTask(str(error))
+
+
+def _check_fields(known: KnownKeys, text: str) -> None:
+    """Raises InvalidTask for fields that validation would drop, such as a misspelt one."""
+    unknown: set[str] = set()
+    known.find_unknown(json.loads(text), unknown)
+    if unknown and letter_without(text.encode(), ()) is None:  # its handler may declare only some fields
+        names = first_names([shortened(path, 100) for path in sorted(unknown)], 5)
+        raise InvalidTask(f"the handler's type has no field {names}; correct or remove it")

@@ -23,6 +23,7 @@ Reader = Callable[[bytes], Any]
 
 _LITERAL = re.compile(r'"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*')
 """A string or a number in valid JSON."""
+_NUMBER = re.compile(r"-?\d+(\.\d+)?([eE][+-]?\d+)?")
 _MAX_SECONDS = 2e10
 """pydantic reads a larger timestamp as milliseconds."""
 
@@ -52,12 +53,15 @@ def read_typed(text: str, read: Reader) -> Any:
 def check_dates(text: str, value: Any, payload: bytes) -> None:
     """Raises InvalidTask if a number in ``text``, such as 20270228, has become a date of ``value``.
 
-    A number that remains in the encoded ``payload`` is another argument, or a serializer's form of the date.
+    A number that keeps its place in the encoded ``payload`` is another argument, or a serializer's form of
+    the date.
     """
-    replaced = _numbers_in(text) - _numbers_in(payload.decode())
+    if not (dates := [(path, part) for path, part in walk(value, "args") if isinstance(part, date)]):
+        return
+    replaced = {number for _, number in _numbers_in(text) - _numbers_in(payload.decode())}
     seconds = {(number if abs(number) <= _MAX_SECONDS else number / 1000) // 1 for number in replaced}
-    for path, part in walk(value, "args") if seconds else ():
-        if isinstance(part, date) and _timestamp(part) // 1 in seconds:
+    for path, part in dates:
+        if _timestamp(part) // 1 in seconds:
             example = "2026-02-28T09:30:00Z" if isinstance(part, datetime) else "2026-02-28"
             raise InvalidTask(f'{path}: expected a date such as "{example}", got a number')
 
@@ -97,10 +101,10 @@ def _parts(value: Any, wanted: type) -> Iterator[Any]:
     return (part for _, part in walk(value, "args") if isinstance(part, wanted))
 
 
-def _numbers_in(text: str) -> set[float]:
-    """The numbers in JSON, including those in quotes."""
-    literals = (literal.strip('"') for literal in _LITERAL.findall(text))
-    return {float(literal) for literal in literals if re.fullmatch(r"-?\d+(\.\d+)?([eE][+-]?\d+)?", literal)}
+def _numbers_in(text: str) -> set[tuple[str, float]]:
+    """The path and value of each number in JSON, including those in quotes."""
+    parts = walk(json.loads(text, parse_int=str, parse_float=str), "args")
+    return {(path, float(part)) for path, part in parts if type(part) is str and _NUMBER.fullmatch(part)}
 
 
 def _timestamp(day: date) -> float:

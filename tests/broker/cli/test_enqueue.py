@@ -220,6 +220,7 @@ def test_the_code_encodes_the_arguments_of_a_handler_that_takes_the_task(enqueue
         (b'{"day": "2027-02-30"}', "day"),
         (b'{"day": 1803772800}', "expected a date"),
         (b'{"share": 12345678901234567.89}', "would be rounded"),
+        (b'{"account": {"iban": "DE89", "bic": "x"}}', "no field account.bic"),
         (b'{"amuonts": []}', "it has n, day, amounts"),
     ],
 )

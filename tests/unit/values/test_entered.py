@@ -71,7 +71,12 @@ def test_without_a_type_only_a_number_that_changes_is_rejected():
 
 @pytest.mark.parametrize(
     ("hint", "text"),
-    [(datetime, "20270228"), (datetime, '"20270228"'), (list[datetime], "[1803772800000]"), (date, "0")],
+    [
+        (datetime, "20270228"),
+        (datetime, '"20270228"'),
+        (list[datetime], "[1803772800000]"),
+        (tuple[int, date], "[0, 0]"),
+    ],
 )
 def test_a_number_is_not_taken_for_a_date(hint, text):
     with pytest.raises(InvalidTask, match="expected a date"):
