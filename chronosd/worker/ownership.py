@@ -176,7 +176,7 @@ def _not_written(message: Message, counted: CountedOutcome | None) -> list[str]:
             return [*kept, "what follows it"] if is_followed(message) else kept
         case CountedOutcome.ARCHIVED | CountedOutcome.CANCELLED:
             return ["dead letter"]
-        case CountedOutcome.DISCARDED:
+        case CountedOutcome.DISCARDED | CountedOutcome.FAILED:
             return []
         case _:
             return ["next attempt"]

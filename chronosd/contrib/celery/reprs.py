@@ -1,7 +1,8 @@
 """Keeps the arguments hidden that a caller has replaced with ``argsrepr`` and ``kwargsrepr``.
 
 Celery forgets both in a retry, which may become a dead letter. Celery 5.3 also attaches the real arguments to
-its log records, where a formatter for JSON would print them.
+its log records, where a formatter for JSON would print them. The history shortens long arguments one by one,
+unless they are hidden.
 """
 
 from __future__ import annotations
@@ -11,6 +12,13 @@ from typing import Any
 
 from celery import _state, signals
 from celery.app import trace
+from celery.utils.saferepr import saferepr
+from celery.worker.request import Request
+
+from chronosd.values import preview
+
+_ROOM = preview.MAX_BYTES - len('{"args":"","kwargs":""}')
+_AS_LISTS = str.maketrans("()", "[]")
 
 
 def install() -> None:
@@ -41,3 +49,29 @@ def _replace_in_record(record: logging.LogRecord) -> bool:
         context = task.request if task else {}
         data.update(args=context.get("argsrepr") or "(...)", kwargs=context.get("kwargsrepr") or "{...}")
     return True
+
+
+def of_long_call(request: Request) -> str:
+    """Returns a preview of a task's arguments in which each is shortened; empty if the reprs must serve.
+
+    Celery cuts a repr at its end, so a long argument pushes out those that follow it. Arguments whose repr
+    the caller has replaced stay hidden.
+    """
+    args, kwargs, amqp = str(request.argsrepr), str(request.kwargsrepr), request.app.amqp
+    if len(args) + len(kwargs) <= _ROOM:
+        return ""
+    levels = request.app.conf.get("task_repr_maxlevels", 3)
+
+    def is_celerys(shown: str, value: object, most: int) -> bool:
+        """Whether the caller has left this repr to Celery. JSON has turned tuples into lists since."""
+        return shown.translate(_AS_LISTS) == str(saferepr(value, most, levels)).translate(_AS_LISTS)
+
+    shows_args = any(is_celerys(args, form(request.args), amqp.argsrepr_maxsize) for form in (tuple, list))
+    shows_kwargs = is_celerys(kwargs, request.kwargs, amqp.kwargsrepr_maxsize)
+    if len(("" if shows_args else args) + ("" if shows_kwargs else kwargs)) > _ROOM // 2:
+        return ""  # as one value, a long repr would lose its middle
+    positional = {f"args[{index}]": value for index, value in enumerate(request.args)}
+    return preview.of_value(
+        (positional if shows_args else {"args": args})
+        | (request.kwargs if shows_kwargs else {"kwargs": kwargs})
+    )

@@ -47,6 +47,7 @@ FAILED = {
         CountedOutcome.ARCHIVED,
         CountedOutcome.DISCARDED,
         CountedOutcome.CRASHED,
+        CountedOutcome.FAILED,
     )
 }
 

@@ -16,6 +16,8 @@ _LATEST, _FAILING_SHARE = 10, 0.75
 The sample reaches back until it has at least `_LATEST` attempts, but no further than a few minutes.
 """
 _SUCCEEDED, _DISCARDED = CountedOutcome.SUCCEEDED.label, CountedOutcome.DISCARDED.label
+_UNEXPECTED = FAILED - {CountedOutcome.FAILED.label}
+"""The failures that can make a kind failing. An error that a Celery task lists in ``throws`` is expected."""
 
 
 class _Discards(NamedTuple):
@@ -122,7 +124,7 @@ class RecentAttempts:
         attempts = failures = 0
         for _, increment in reversed(self._increments):
             attempts += sum(increment[queue, kind, outcome] for outcome in ENDED)
-            failures += sum(increment[queue, kind, outcome] for outcome in FAILED)
+            failures += sum(increment[queue, kind, outcome] for outcome in _UNEXPECTED)
             if attempts >= _LATEST:
                 break
         return failures > _FAILING_SHARE * attempts

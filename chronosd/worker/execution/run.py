@@ -63,6 +63,8 @@ class AdaptedRun:
 
     It is set after a success, ``Ignore``, or an exception that the task lists in ``throws``.
     """
+    args: str = ""
+    """The task's arguments for the history, if the payload's description of them is too long."""
 
 
 @dataclass(slots=True, eq=False, repr=False)

@@ -39,14 +39,18 @@ class EndedRecords:
         """The encoded history records that have yet to be written, keyed by the index of their queue."""
 
     def add_success(self, run: Run) -> None:
-        """Adds a history record for a run that has just succeeded.
-
-        An adapter's run gets no record if it has found its work already done, because the task did not run
-        again.
-        """
-        if not run.handler.is_adapted:
+        """Adds a history record for a run that has just succeeded."""
+        if run.handler.is_adapted:
+            self.add_ending(run)
+        else:
             self._add(run, None, "succeeded", run.result_text)
-        elif run.adapted is not None and run.adapted.ending is not None:
+
+    def add_ending(self, run: Run) -> None:
+        """Adds a history record with the ending that an adapter has noted.
+
+        A run that has found its work already done has none, because the task did not run again.
+        """
+        if run.adapted is not None and run.adapted.ending is not None:
             outcome, text = run.adapted.ending
             if outcome == "succeeded" and self._config.values:
                 text = preview.of_text(mask(text))
@@ -64,7 +68,7 @@ class EndedRecords:
     def _add(self, run: Run, subject: tuple[str, str] | None, outcome: str, result_or_error: str) -> None:
         message, now_ns, args, ending = run.message, time.monotonic_ns(), "", ""
         if self._config.values:
-            args = preview.of_json(message.payload)
+            args = (run.adapted and run.adapted.args) or preview.of_json(message.payload)
             ending = result_or_error if outcome == "succeeded" else _shown_error(run, result_or_error)
         ahead_ns = self._board.cells[_SERVER_CLOCK]
         task_id, kind = subject or (message.id, message.kind)

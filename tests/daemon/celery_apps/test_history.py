@@ -1,5 +1,7 @@
 """The records of Celery's tasks."""
 
+from chronosd.ipc.metrics import PROCESSED
+from tests.support.interfaces.scrape import address, scrape, total
 from tests.support.waiting import wait_until
 
 MASKED = """
@@ -100,6 +102,49 @@ def test_a_search_finds_an_argument_as_the_caller_has_written_it(project, inspec
     endings(inspector, 2 * len(names))
     for name in names:
         assert {task.id for task in inspector.ended_tasks(text=name).tasks} == set(ids[name]), name
+
+
+MAIL = """
+@app.task
+def mail(body, to, fails=False, **options):
+    assert not fails
+"""
+
+
+def test_an_argument_after_a_long_one_is_found_unless_the_caller_has_hidden_it(project, inspector):
+    one = project(history={"keep": "1d"}, workers=1, more=MAIL).start()
+    one.script("""
+        body, to, secret = "Dear customer, " * 500, "anna@example.com", "hunter2"
+        mail.apply_async((body, to), task_id="positional")
+        mail.apply_async([body, to], task_id="list")
+        mail.apply_async(kwargs={"body": body, "to": to}, task_id="named")
+        mail.apply_async((body, to), {"token": secret}, kwargsrepr="{...}", task_id="hidden kwargs")
+        mail.apply_async((body, secret), {"a": body, "cc": to}, argsrepr="(...)", task_id="hidden args")
+        mail.apply_async((body, secret), argsrepr=repr((body[:900], to, body[:900])), task_id="own")
+        mail.apply_async((body, to), {"fails": True}, task_id="dead letter")
+    """)
+    endings(inspector, 7)
+    assert {task.id for task in inspector.ended_tasks(text="anna@example.com").tasks} == {
+        *("positional", "list", "named", "hidden kwargs", "hidden args", "own", "dead letter")
+    }
+    assert not inspector.ended_tasks(text="hunter2").tasks
+
+
+def test_without_values_long_arguments_are_not_recorded(project, inspector):
+    one = project(history={"keep": "1d", "values": False}, workers=1, more=MAIL).start()
+    one.script("mail.delay('x' * 5000, 'anna@example.com')")
+    endings(inspector, 1)
+    assert inspector.ended_tasks().tasks[0].args == ""
+
+
+def test_an_error_in_throws_is_counted_as_a_failure(project, inspector):
+    one = project(history={"keep": "1d"}, workers=1, http={"listen": "127.0.0.1:0"}).start()
+    one.script("expected_failure.delay(), add.delay(1, 2)")
+    wait_until(lambda: total(scrape(address(one)), PROCESSED) == 2, what="two counted attempts")
+    series = scrape(address(one))
+    assert total(series, PROCESSED, kind="shop.expected_failure", outcome="failed") == 1
+    assert total(series, PROCESSED, kind="shop.add", outcome="succeeded") == 1
+    assert inspector.queue_stats("celery").archived == 0
 
 
 def test_an_ignored_result_is_not_recorded(project, inspector):

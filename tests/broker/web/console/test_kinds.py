@@ -63,6 +63,14 @@ def test_a_kind_is_summed_over_daemons_queues_and_minutes_and_counted_once(
     assert kind_rows(LiveHistory(inspector.history())) == [KindRow("send", 100, 50.0, 0.1, 0.58, 0.25, 5.0)]
 
 
+def test_an_error_that_a_celery_task_expects_counts_as_failed(bench: Bench, bench_url: str) -> None:
+    daemon = Reporter(bench, "a-1", recently(bench))
+    daemon.run("send", 0.2, 3)
+    daemon.run("send", 0.2, 1, CountedOutcome.FAILED)
+    daemon.report()
+    assert 'data-l="failed">25%' in page(bench_url, bench.namespace.prefix, "/kinds")
+
+
 def test_only_a_successful_reload_is_counted_and_only_once(bench: Bench, inspector: Inspector) -> None:
     daemon = Reporter(bench, "a-1", recently(bench))
     for results in ((), ("failure",), ("success", "failure"), ()):

@@ -102,6 +102,13 @@ def test_a_kind_fails_at_its_fifth_discarded_task_however_rare_it_is(gap_s):
     assert codes(host) == []
 
 
+def test_errors_that_a_celery_task_expects_are_failures_but_do_not_make_its_kind_failing():
+    host = Host()
+    host.end(failed=20)
+    assert [(kind.attempts, kind.failures, kind.is_failing) for kind in host.kinds] == [(20, 20, False)]
+    assert codes(host) == []
+
+
 def test_a_nightly_kind_keeps_failing_between_its_runs_until_it_no_longer_runs():
     host = Host()
     for _ in range(5):
