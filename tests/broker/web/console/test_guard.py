@@ -20,9 +20,9 @@ from chronosd import log
 from chronosd.config.load import parse
 from chronosd.config.users import User, hash_password, write_users
 from chronosd.ipc.login_link import make_link
-from chronosd.ipc.shared_status import ConsoleSpec
+from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
 from chronosd.web.app import MoreHeaders
-from chronosd.web.console import forms, login
+from chronosd.web.console import app, forms, login
 from chronosd.web.console.guard import Guard
 from chronosd.web.console.sessions import SESSION_S
 from chronosd.web.hosts import HEADERS, HostCheck
@@ -66,13 +66,20 @@ def console(users: Path, redis_url: str, namespace: str, monkeypatch: pytest.Mon
     """Makes a visitor of a console with these keys of ``http``. No time passes for its login throttle."""
     monkeypatch.setattr(login, "Attempts", partial(login.Attempts, clock=lambda: 1000.0))
 
-    def build(key: bytes = b"s" * 32, link_key: bytes = LINK_KEY, name: str = "one", **http: Any) -> Visitor:
+    def build(
+        key: bytes = b"s" * 32,
+        link_key: bytes = LINK_KEY,
+        name: str = "one",
+        has_pages: bool = False,
+        **http: Any,
+    ) -> Visitor:
         http = {"listen": "127.0.0.1:9980", "console": True, "users_file": str(users), **http}
         text = f"name: {name}\nqueues: [q]\nhandlers: {{k: m:f}}\nhttp: {json.dumps(http)}\n"
         text += f"namespace: {namespace}\n"
         config = parse(text, source="chronos.yaml", base=Path("/"), env={})
         assert config.http is not None
-        guard = Guard(PAGES, ConsoleSpec(config, redis_url, key, link_key))
+        spec = ConsoleSpec(config, redis_url, key, link_key)
+        guard = Guard(app.build(SharedStatus(), spec) if has_pages else PAGES, spec)
         return Visitor(MoreHeaders(HostCheck(guard, config.http), HEADERS))
 
     return build
@@ -424,6 +431,15 @@ def test_a_proxy_logs_users_in_and_no_one_else_can(console: Open, capfd: pytest.
     visitor.address = "::ffff:10.0.0.1"
     visitor.headers["x-user"] = "anna"
     assert visitor.get("/").status == 200
+
+
+def test_only_a_user_with_a_session_is_offered_to_log_out(console: Open) -> None:
+    behind_proxy = console(has_pages=True, proxy={"user_header": "X-User", "trusted": ["127.0.0.1"]})
+    behind_proxy.headers["x-user"] = "carl"
+    direct = console(has_pages=True)
+    log_in(direct)
+    pages = [visitor.get("/actions").text for visitor in (behind_proxy, direct)]
+    assert [("Logged in as" in page, "Log out" in page) for page in pages] == [(True, False), (True, True)]
 
 
 def test_guesses_through_a_proxy_are_counted_by_the_address_that_it_has_seen(
