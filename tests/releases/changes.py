@@ -64,5 +64,10 @@ CHANGES = (
     Change(
         "have a users file that is not UTF-8, or pipe several files with byte order marks into one `enqueue`"
     ),
+    Change("pass a saved name to `--reason` or `reason=`, or read `reason` from `task errors --json`"),
+    Change("query `chronos_tasks_processed_total`, and a Celery task has `throws`"),
+    Change("call `Inspector.purge` with `text`"),
+    Change("run `console add-user` without `--role` to make an operator a reader"),
+    Change("serve the console from several daemons with one `session_key_file`"),
     Change("go back with `celery`"),
 )

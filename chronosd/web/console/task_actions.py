@@ -15,11 +15,11 @@ from chronosd.errors import InvalidTask, TaskNotFound
 from chronosd.inspector import operations, shown_tasks
 from chronosd.inspector.inspector import Cancellation, TaskDetails
 from chronosd.inspector.senders import SENT_STATE, Senders
-from chronosd.inspector.shown_tasks import across_attempts, finished_version, version_of
+from chronosd.inspector.shown_tasks import across_attempts, version_of
 from chronosd.inspector.signals import send_to_wait, watch_and_log
 from chronosd.task import State
 from chronosd.web.console.order import Order, Outcome
-from chronosd.web.console.questions import seen_in, selection_of, state_in_words
+from chronosd.web.console.questions import seen_in, state_in_words
 from chronosd.web.console.render import url_of_task
 from chronosd.wording import counted, shortened
 
@@ -109,34 +109,20 @@ async def signal(order: Order) -> str:
 
 
 async def try_one(order: Order) -> str | Outcome:
-    """Reruns the newest plain failure among the selected dead letters.
+    """Reruns the dead letter that the page showed as a group's newest plain failure.
 
     If that task does not end soon, the outcome leads to its page.
     """
-    found = await order.sources.dead_letters.get()
-    group = None if found is None else found.group_of(selection_of(order.form))
-    if group is None:
-        raise InvalidTask("these dead letters have changed in the meantime; try again")
-    for sample in group.failure_samples:
-        task = await _rerun_failure(order, sample.queue, sample.id, sample.at)
-        if task is None:
-            continue
-        if text := await _watch(order, task, _TRY_WATCH_S, "“Run all” runs the others."):
-            return text
-        return Outcome(f"./{url_of_task(task.queue, task.id)}", f"Task {_name(task)} has not finished yet.")
-    raise InvalidTask("the newest of these dead letters are already gone, or cannot run; try again")
-
-
-async def _rerun_failure(order: Order, queue: str, task_id: str, archived_at: float) -> TaskDetails | None:
-    """Reruns and returns a dead letter; None if it has changed, has a decision, or cannot run."""
-    # The console's cache of dead letters may be stale: a child gets a decision when its parent handles the
-    # failure.
-    task = await _read(order, queue, task_id)
-    if task is None or task.decision is not None:
-        return None
-    seen = {task_id: finished_version(State.ARCHIVED, archived_at)}
-    words = await order.ask(lambda inspector: shown_tasks.run(inspector, queue, seen))
-    return task if words[task_id] == "moved" else None
+    versions, task = seen_in(order.form), await _chosen_task(order)
+    seen = {task.id: versions[task.id]}
+    if task.decision is not None:  # a child gets a decision, but no new version, when its parent handles it
+        raise InvalidTask(f"task {_name(task)} now has the decision {task.decision}; reload the page")
+    words = await order.ask(lambda inspector: shown_tasks.run(inspector, task.queue, seen))
+    if words[task.id] != "moved":
+        await _refuse(order, task, words[task.id])
+    if text := await _watch(order, task, _TRY_WATCH_S, "“Run all” runs the others."):
+        return text
+    return Outcome(f"./{url_of_task(task.queue, task.id)}", f"Task {_name(task)} has not finished yet.")
 
 
 async def _watch(order: Order, task: TaskDetails, seconds: float, advice: str = "") -> str:

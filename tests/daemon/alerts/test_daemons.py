@@ -178,13 +178,14 @@ def test_a_pool_with_min_workers_is_reported_only_while_it_cannot_grow(deploy, c
 
 
 @slow
-def test_a_failed_reload(deploy, tmp_path):
+@pytest.mark.parametrize("command", ["reload", "restart"])
+def test_a_failed_reload_or_restart(deploy, tmp_path, command):
     site = deploy()
     (tmp_path / "broken").touch()
-    assert all(one.run_command("reload", "--wait").returncode for one in site.daemons)
+    assert all(one.run_command(command, "--wait").returncode for one in site.daemons)
     site.wait_for(["New reload-failed"])
     (tmp_path / "broken").unlink()
-    assert not any(one.run_command("reload", "--wait").returncode for one in site.daemons)
+    assert not any(one.run_command(command, "--wait").returncode for one in site.daemons)
     site.end_with(["New reload-failed"], ["Ended reload-failed"])
 
 

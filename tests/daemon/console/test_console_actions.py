@@ -16,7 +16,7 @@ from chronosd.broker.keys import Namespace
 from chronosd.broker.message import Message, encode
 from chronosd.values.opaque import OPAQUE
 from tests.support.daemons.daemon import Daemon
-from tests.support.interfaces.browser import Tab, log_in
+from tests.support.interfaces.browser import Tab, expect, log_in
 from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import wait_until
 
@@ -116,6 +116,7 @@ def says(page: Page, text: str) -> None:
 
 def press(page: Page, name: str) -> None:
     page.get_by_role("button", name=name, exact=True).first.click()
+    page.mouse.move(0, 0)  # a pointer that rests on a button of the next page would hold its updates
 
 
 def newest(inspector: Inspector) -> tuple[str, str, str, int]:
@@ -131,9 +132,12 @@ def test_dead_letters_of_one_reason_are_tried_and_then_all_run_again(
     die(client, inspector, "all", 41)
     page = tab()
     log_in(page, shop, "dead?queue=all")
+    expect(page.locator(".letter summary > b")).to_have_text("41")
+    tried = page.locator("[name=seen]").first.input_value()
     press(page, "Try one")
     says(page, "has failed: .*connection refused")
     heal(shop, "all")
+    wait_until(lambda: page.reload() and page.locator("[name=seen]").first.input_value() != tried)
     press(page, "Try one")
     says(page, "has succeeded")
     has(inspector, "all", archived=40)
@@ -288,7 +292,7 @@ def test_selected_tasks_that_were_completed_or_replaced_after_the_question_are_s
     client.enqueue("mail:send", task_id="b", **options)
     has(inspector, "reused", completed=1)
     press(page, "Run 4 tasks")
-    says(page, "2 tasks are pending now. 2 tasks are skipped")
+    says(page, "2 tasks are pending now; 2 others are skipped, because of a change")
     has(inspector, "reused", scheduled=1, completed=3)
 
 
@@ -298,7 +302,10 @@ def test_what_a_filter_finds_is_deleted_and_nothing_else(
 ) -> None:
     die(client, inspector, "filter", 9)
     page = tab()
-    log_in(page, shop, "queues/filter?state=archived&text=smtp1")
+    log_in(page, shop, "queues/filter?state=archived")
+    page.get_by_role("searchbox", name="Text").fill("smtp1")
+    press(page, "Delete all…")  # applies the filter that was only typed
+    page.wait_for_url("**text=smtp1**")
     press(page, "Delete all…")
     press(page, "Delete 3 dead letters")
     says(page, "3 tasks of filter deleted")
@@ -315,13 +322,11 @@ def test_dead_letters_are_filtered_by_time_and_only_these_are_deleted(
     page.get_by_label("Since").fill("2100-01-01T00:00")
     press(page, "Filter")
     assert "No match" in page.locator("main").inner_text()
-    press(page, "Delete all…")
-    assert "1 Jan 2100" in page.locator("main").inner_text()
-    press(page, "Delete 0 dead letters")
-    says(page, "0 tasks of dated deleted")
+    assert page.get_by_role("button", name="Delete all…").count() == 0
     page.get_by_label("Since").fill("2020-01-01T00:00")
     press(page, "Filter")
     press(page, "Delete all…")
+    assert "1 Jan 2020" in page.locator("main").inner_text()
     press(page, "Delete 3 dead letters")
     has(inspector, "dated", archived=0)
 
@@ -375,7 +380,7 @@ def test_one_task_is_run_again_and_another_deleted(
     page = tab()
     base = log_in(page, shop, f"tasks/one/{first}")
     press(page, "Run again")
-    says(page, f"{first} has failed: smtp.*connection refused")
+    says(page, f"{first} .mail:send. has failed: smtp.*connection refused")
     assert page.url == f"{base}tasks/one/{first}"
     assert newest(inspector) == ("task run", "one", "anna console", 1)
     page.goto(f"{base}tasks/one/{second}")
@@ -446,7 +451,7 @@ def test_a_running_task_is_cancelled(tab: Tab, shop: Daemon, client: Client, ins
     page = tab()
     log_in(page, shop, f"tasks/waiting/{task.id}")
     press(page, "Cancel")
-    says(page, "1 task is being cancelled")
+    says(page, f"Task {task.id} .wait. is being cancelled")
     has(inspector, "waiting", active=0, archived=1)
 
 
@@ -454,17 +459,21 @@ def test_a_running_task_is_cancelled(tab: Tab, shop: Daemon, client: Client, ins
 def test_a_handler_that_cannot_be_interrupted_is_cancelled_by_force(
     tab: Tab, shop: Daemon, client: Client, inspector: Inspector
 ) -> None:
-    task = client.enqueue("block", {}, queue="stuck")
-    has(inspector, "stuck", active=1)
+    client.enqueue("block", {}, queue="stuck")
+    other = client.enqueue("wait", {}, queue="stuck")
+    has(inspector, "stuck", active=2)
     page = tab()
-    log_in(page, shop, f"tasks/stuck/{task.id}")
-    press(page, "Cancel")
-    says(page, "1 task is being cancelled")
-    press(page, "Cancel by force")
-    assert "its worker is killed" in page.locator("main").inner_text()
+    log_in(page, shop, "active")
+    row = page.locator("tr", has=page.get_by_role("link", name="block"))
+    row.get_by_role("button", name="Cancel").click()
+    expect(row).to_contain_text("being cancelled")
+    row.get_by_role("button", name="Cancel by force…").click()
+    expect(page.locator("main")).to_contain_text("its worker is killed")
+    expect(page.locator("main")).to_contain_text(f"1 other task would start again: {other.id} (wait).")
     press(page, "Cancel this task")
     says(page, "cancelled by force")
-    has(inspector, "stuck", active=0, archived=1)
+    has(inspector, "stuck", active=1, archived=1)
+    client.cancel(other)
 
 
 @pytest.mark.slow(in_gate=True)
@@ -521,9 +530,10 @@ def test_the_daemon_is_scaled_restarted_and_told_to_fetch_nothing(tab: Tab, shop
     page.get_by_label("Workers").fill("2")
     press(page, "Scale")
     says(page, "will have 2 workers")
+    expect(page.get_by_label("Workers")).to_have_value("2")
     pids = shop.wait_workers(2)
     press(page, "Restart")
-    says(page, "2 workers are being replaced")
+    says(page, "The restart of 2 workers has begun")
     shop.wait_workers(2, without=pids)
     press(page, "Stop fetching")
     says(page, "stopped fetching")
@@ -539,7 +549,7 @@ def test_a_daemon_whose_workers_must_not_overlap_is_restarted(daemon, tab: Tab) 
     page = tab()
     log_in(page, alone, "active")
     press(page, "Restart")
-    says(page, "All workers are being replaced.")
+    says(page, "It also applies edits of the file")
     alone.wait_workers(1, without=pids)
 
 

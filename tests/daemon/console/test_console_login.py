@@ -8,19 +8,16 @@ import re
 import signal
 import urllib.error
 import urllib.request
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from http.client import HTTPResponse
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-import pytest
-
 from chronosd.config.users import User, hash_password, read_users, write_users
 from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.interfaces.scrape import address, get
 from tests.support.processes import wait_gone
-from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until
 
 CONSOLE: dict[str, Any] = {"listen": "127.0.0.1:0", "console": True}
@@ -104,15 +101,6 @@ def test_a_link_works_once_also_if_the_web_process_was_replaced_meanwhile(daemon
     wait_until(lambda: f"http://{address(one)}/" != base, what="the new address")
     assert browser.status(f"http://{address(one)}/") == 200, "and a reload"
     assert one.stop() == 0
-
-
-@pytest.fixture(params=["sentinel", "cluster"])
-def shared_url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
-    if request.param == "cluster":
-        yield request.getfixturevalue("cluster").url
-    else:
-        with Sentinels(tmp_path) as sentinels:
-            yield sentinels.url
 
 
 def test_after_a_logout_a_copy_of_the_cookie_opens_nothing_on_any_daemon_or_after_a_reload(

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import TYPE_CHECKING
+from urllib.parse import urljoin
 
 import pytest
 from redis import Redis
@@ -160,7 +161,7 @@ VIEWS = {
         "kind.html", "kinds", "main:has(.letter):has(#records td) .chart", ("td a:has-text('<img')",)
     ),
     "unused kind": View("kind.html", f"kinds/{LONG}", "#options dd"),
-    "new task": View("confirm.html", "kinds", "[name=option-key]", ("#enqueue button:has-text('ledger')",)),
+    "new task": View("confirm.html", "kinds", "#types", ("#enqueue button:has-text('ledger')",)),
     "hostile new task": View("confirm.html", "kinds", "textarea", ("#enqueue button:has-text('<img')",)),
     "schedules": View("schedules.html", "schedules", "td a:text-is('Active')"),
     "log of actions": View("actions.html", "actions", ROW),
@@ -183,6 +184,7 @@ VIEWS = {
     "question": View("confirm.html", EVIL_QUEUE, "h1:has-text('again?')", ("button:has-text('Run all')",)),
     "signal": View("confirm.html", "tasks/default/approval", "textarea", ("button:has-text('Send signal')",)),
     "missing task": View("error.html", "tasks/default/missing", "text=Look in the history", status=404),
+    "unknown path": View("error.html", "queue/mail", "text=no such page", status=404),
     "login": View("login.html", "actions", "[type=password]", (".menu summary", "text=Log out")),
 }
 
@@ -200,6 +202,7 @@ SLOW_VIEWS = {
     "question",
     "signal",
     "missing task",
+    "unknown path",
     "login",
 }
 
@@ -221,7 +224,7 @@ def open_view(tab: Tab, shop: Daemon, view: View) -> Page:
 
 def test_every_page_has_a_view() -> None:
     pages = {name for name, source in TEMPLATES.items() if "{% extends" in source}
-    assert {view.template for view in VIEWS.values()} == pages
+    assert {view.template for view in VIEWS.values()} | {"refused.html"} == pages  # that has its own test
 
 
 @pytest.mark.parametrize("name", view_names(slow=SLOW_VIEWS))
@@ -233,6 +236,38 @@ def test_every_page_fits_a_desk_and_a_phone_by_day_and_by_night(tab: Tab, shop: 
 @pytest.mark.parametrize("name", view_names(slow=VIEWS.keys() - {"schedules"}))
 def test_every_page_passes_axe_core(tab: Tab, shop: Daemon, name: str) -> None:
     assert axe_violations(open_view(tab, shop, VIEWS[name])) == []
+
+
+@pytest.mark.axe
+@pytest.mark.slow
+def test_a_page_of_an_earlier_session_is_refused_with_a_way_on(tab: Tab, shop: Daemon) -> None:
+    page = tab(status=403)
+    log_in(page, shop, "queues/reports")
+    page.request.get(shop.ask("console", user="anna")["link"], max_redirects=0)
+    page.get_by_role("button", name="Resume").click()
+    expect(page.locator("main")).to_contain_text("earlier session")
+    looks_right(page)
+    assert axe_violations(page) == []
+    page.get_by_role("link", name="Open the current page").click()
+    expect(page.get_by_role("button", name="Resume")).to_be_visible()
+
+
+@pytest.mark.parametrize("width", [768, 932, 1101])
+def test_the_bar_fits_a_tablet(tab: Tab, shop: Daemon, width: int) -> None:
+    page = tab(width=width)
+    log_in(page, shop, "actions")
+    page.locator(".menu summary").click()
+    expect(page.get_by_role("button", name="Log out")).to_be_in_viewport(ratio=1)
+    assert page.evaluate("document.documentElement.scrollWidth") == width
+
+
+def test_a_trailing_slash_is_removed_by_a_relative_redirect(tab: Tab, shop: Daemon) -> None:
+    page = tab()
+    base = log_in(page, shop, "actions")
+    location = page.request.get(f"{base}queues/mail/?state=retry", max_redirects=0).headers["location"]
+    assert urljoin("https://proxy.test/tasks/queues/mail/", location) == (
+        "https://proxy.test/tasks/queues/mail?state=retry"
+    )
 
 
 def test_the_title_is_in_the_bar_and_the_tab_but_only_after_the_login(tab: Tab, shop: Daemon) -> None:
@@ -291,28 +326,27 @@ def inspect(shop: Daemon) -> Inspector:
 
 
 @pytest.mark.slow
-def test_an_update_keeps_what_is_selected_and_where_one_was(tab: Tab, shop: Daemon) -> None:
+def test_a_ticked_row_holds_the_page_and_an_update_keeps_where_one_was(tab: Tab, shop: Daemon) -> None:
     page = tab(height=500)
     log_in(page, shop, "queues/mail?state=scheduled")
     rows = page.locator("tbody tr")
     ids = rows.evaluate_all("rows => rows.map((row) => row.id)")
-    page.locator("td input").nth(3).check()
+    page.get_by_role("checkbox").nth(3).check()
+    page.mouse.move(0, 0)
     page.evaluate("scrollTo(0, 300)")
     with inspect(shop) as inspector:
-        inspector.delete_task(ids[1].removeprefix("t-"), "mail")
-    expect(page.locator(".tabs [aria-current]")).to_have_text("Scheduled 59")  # by itself
-    expect(page.locator("td input").nth(3)).to_be_checked()
-    expect(page.locator("tr.gone")).to_have_attribute("id", ids[1])
-    expect(page.locator("tr.gone input")).to_be_disabled()
-    expect(page.locator(".bulk output")).to_have_text("1")
+        inspector.delete_task(ids[40].removeprefix("t-"), "mail")
+    page.evaluate("refresh()")  # as the timer does
+    expect(page.locator(".live")).to_have_text("Held")
     assert rows.evaluate_all("rows => rows.map((row) => row.id)") == ids, "no row comes, goes or moves"
-    assert page.evaluate("scrollY") == 300
+    page.evaluate("document.activeElement.blur()")
     page.keyboard.press("Escape")
-    expect(page.locator("tr.gone")).to_have_count(0)
-    expect(rows).to_have_count(50)
+    expect(page.locator(".tabs [aria-current]")).to_have_text("Scheduled 59")
+    expect(page.locator(".live")).to_have_text("Live")
+    assert page.evaluate("scrollY") == 300
 
 
-def test_an_update_keeps_an_opened_reason_and_the_focus(tab: Tab, shop: Daemon) -> None:
+def test_the_focus_holds_a_reason_and_an_update_keeps_it_open(tab: Tab, shop: Daemon) -> None:
     page = tab()
     log_in(page, shop, "dead?queue=mail")
     reason = page.locator(".letter").first
@@ -320,8 +354,9 @@ def test_an_update_keeps_an_opened_reason_and_the_focus(tab: Tab, shop: Daemon) 
     reason.locator("summary").press("Enter")
     with inspect(shop) as inspector:
         inspector.delete_task(inspector.list_tasks("mail", "archived").tasks[0].id, "mail")
+    expect(page.locator(".live")).to_have_text("Held")
+    reason.locator("summary").blur()
     expect(reason.locator("summary b")).to_have_text("40")
-    expect(reason.locator("summary")).to_be_focused()
     expect(reason.locator(".more")).to_be_visible()
     expect(reason.locator(".parts")).to_contain_text("smtp-1.example.net")
 

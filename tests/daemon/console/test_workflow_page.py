@@ -110,7 +110,7 @@ def test_a_sleeping_task_is_cancelled_and_resumed(
     page.get_by_role("button", name="Cancel").click()
     expect(page.locator(".ask")).to_contain_text("first runs its clean-up")
     page.get_by_role("button", name="Cancel this task").click()
-    expect(page.locator(".notice")).to_contain_text("1 task cancelled, and archived with its steps")
+    expect(page.locator(".notice")).to_contain_text("(wait:approve) cancelled, and archived with its steps")
     page.get_by_role("button", name="Run again").click()
     expect(page.locator(".notice")).to_be_visible()
     wait_until(lambda: inspector.find_task(task.id).waits_for)

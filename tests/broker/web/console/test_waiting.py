@@ -21,14 +21,10 @@ from chronosd.broker.tasks.steps import Wait, sleep_until
 from chronosd.broker.workflows.journal import JOURNAL_NOTE, MAX_BYTES, Journal
 from chronosd.broker.workflows.record import new_workflow_id
 from chronosd.cli.main import main
-from chronosd.errors import InvalidTask
 from chronosd.inspector import signals as watching
 from chronosd.inspector.operations import timeline_of
-from chronosd.ipc.shared_status import SharedStatus
-from chronosd.web.console import actions, signals
-from chronosd.web.console.forms import Form
-from chronosd.web.console.sources import Sources
-from tests.support.interfaces.views import console_spec, get, get_complete, page, shown, visitor
+from tests.support.interfaces.operator import button, confirmation, operator_at
+from tests.support.interfaces.views import get, get_complete, page, shown, visitor
 from tests.support.queues.sleepers import store
 from tests.support.waiting import LONG_S, wait_until
 
@@ -278,11 +274,16 @@ def test_a_terminal_is_warned_that_the_task_has_rejected_the_value(rejecting, sa
     assert ("has rejected the value, and goes on waiting" in printed, "sent" in printed) == (True, False)
 
 
-def test_the_console_reports_that_the_task_has_rejected_the_value(rejecting, bench_url, namespace):
-    form = Form((("queue", "default"), ("task", rejecting), ("name", "count"), ("value", '"seven"')))
-    order = actions.Order(Sources(SharedStatus(), console_spec(bench_url, namespace)), "anna", form, {})
-    with pytest.raises(InvalidTask, match=r"has rejected the value, and goes on waiting: .* not a valid int"):
-        asyncio.run(actions._ACTIONS["signal"](order))
+def signal_form(operator, task_id):
+    question = operator.post("/do", button(operator.get(f"/tasks/default/{task_id}"), "signal"))
+    return dict(confirmation(question))
+
+
+def test_the_console_reports_that_the_task_has_rejected_the_value(rejecting, bench_url, namespace, tmp_path):
+    operator = operator_at(bench_url, namespace, tmp_path)
+    answer = operator.post("/do", (signal_form(operator, rejecting) | {"value": '"seven"'}).items())
+    assert re.search(r"has rejected the value, and goes on waiting: .* not a valid int", answer.text)
+    assert "count: rejected" in operator.get("/actions").text
 
 
 def test_a_child_that_has_succeeded_is_linked_while_it_is_stored(flow, parent, inspector):
@@ -366,22 +367,21 @@ def test_a_subtask_names_its_parent_while_that_is_stored(flow, parent, say, read
         assert f"task {parent.id} in default, which is no longer stored" in text
 
 
-def test_a_form_sends_one_value_to_the_task_that_it_was_made_for(parent, inspector):
+def test_a_form_sends_one_value_to_the_task_that_it_was_made_for(
+    parent, inspector, bench_url, namespace, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(watching, "WATCH_S", 0)
     parent.sleep_in({"next": Wait(signal="message", position=2)})
     parent.flow.client.signal(parent.id, "message", 1)
+    operator = operator_at(bench_url, namespace, tmp_path)
+    form = signal_form(operator, parent.id) | {"value": "2"}
 
     def send(**changes):
-        fields = {"queue": "default", "task": parent.id, "name": "message", "value": "2"} | changes
-        signals.send(inspector, Form(tuple(fields.items())))
+        return operator.post("/do", (form | changes).items())
 
-    for changes, problem in (
-        ({"version": "1-0"}, "was replaced"),
-        ({"name": "other"}, "not waiting for the signal"),
-        ({"value": "null"}, "must not be None"),
-    ):
-        with pytest.raises(InvalidTask, match=problem):
-            send(**changes)
-    send()
-    with pytest.raises(InvalidTask, match="has woken"):
-        send()
+    assert "has changed since the page was shown" in send(seen=f"unfinished:1.000:0.000 {parent.id}").text
+    assert "not waiting for the signal" in send(name="other", wait="").text
+    assert "must not be None" in send(value="null").text
+    assert [send().status, send().status] == [303, 303]
+    assert "has woken" in send(value="3").text
     assert inspector.find_task(parent.id).signals == {"message": 1, "message #2": 2}
