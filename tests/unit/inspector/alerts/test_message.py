@@ -32,7 +32,8 @@ def test_a_message_names_the_problem_its_place_and_its_size():
     assert compose(config_with("json://chat"), entries) == (
         f"chronosd chronos on {without_markup(socket.gethostname())}: 2 problems",
         [
-            "New: A reload or restart has failed, so the previous code still runs (reload-failed, host web_1)",
+            "New: A reload or restart has failed, so the previous code still runs"
+            " (reload-failed, host web_1)",
             "Still: Tasks were archived after failures in the last 24 hours (new-dead-letters, queue mail,"
             " kind shop.tasks.send_mail, at least 1000 tasks, httpx.ReadTimeout)",
             "Ended: Tasks wait too long for their start (behind, queue bulk)",
