@@ -69,5 +69,8 @@ CHANGES = (
     Change("call `Inspector.purge` with `text`"),
     Change("run `console add-user` without `--role` to make an operator a reader"),
     Change("serve the console from several daemons with one `session_key_file`"),
+    Change("run `chronosd enqueue` with a configuration that has the kind's handler"),
+    Change("pass `chronosd enqueue` a number that a float would round, or a kind with serializers"),
+    Change("list kinds under `http.enqueue`"),
     Change("go back with `celery`"),
 )
