@@ -13,7 +13,7 @@ from hashlib import blake2b
 
 from chronosd.broker.admin.facts import describe_briefly
 from chronosd.broker.admin.inspect import read_page
-from chronosd.broker.commands import Operation, redis_command, send, send_all, text
+from chronosd.broker.commands import Command, Operation, redis_command, send, send_all, text
 from chronosd.broker.keys import QueueKeys
 from chronosd.task import State
 
@@ -48,18 +48,22 @@ def sample_pending(queue: QueueKeys, previous: PendingSample) -> Operation[Pendi
         kinds, stride, scanned_to = {}, 1, _before(oldest.rows[0][0].entry)
     entries, is_whole = list(kinds), False
     for _ in range(0, _MAX_SCANNED, _PAGE):
-        page = yield from send(redis_command("XRANGE", queue.stream, f"({scanned_to}", "+", "COUNT", _PAGE))
-        scanned = [text(entry) for entry, _ in page]
+        scanned = yield from send(_entries_after(queue, scanned_to))
         scanned_to = scanned[-1] if scanned else scanned_to
         entries += _chosen(scanned, stride)
         while len(entries) > _MAX_SIZE:
             stride *= 2
             entries = _chosen(entries, stride)
-        if is_whole := len(page) < _PAGE:
+        if is_whole := len(scanned) < _PAGE:
             break
     kinds |= yield from _kinds_of_pending(queue, [entry for entry in entries if entry not in kinds])
     kept = {entry: kinds[entry] for entry in entries if entry in kinds}
     return PendingSample(kept, stride, scanned_to, is_whole)
+
+
+def _entries_after(queue: QueueKeys, entry: str) -> Command[list[str]]:
+    words = (queue.stream, f"({entry}", "+", "COUNT", _PAGE)
+    return redis_command("XRANGE", *words, parse=lambda page: [text(found) for found, _ in page])
 
 
 def _chosen(entries: Sequence[str], stride: int) -> list[str]:

@@ -99,7 +99,8 @@ def test_a_compensated_child_counts_as_handled_once_its_parent_has_gone_on(flow,
 
 def test_the_console_asks_before_it_runs_a_compensated_task(flow, bench_url, namespace):
     def asked(*ids):
-        form = Form((("do", "run"), ("queue", "default"), *(("task", task_id) for task_id in ids)))
+        chosen = [field for name in ids for field in (("task", name), ("seen", f"archived: {name}"))]
+        form = Form((("do", "run"), ("queue", "default"), *chosen))
         return asyncio.run(question(Sources(SharedStatus(), console_spec(bench_url, namespace)), form))
 
     saga, other = compensated(flow), failed_clean_up(flow)
