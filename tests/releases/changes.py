@@ -64,6 +64,10 @@ CHANGES = (
     Change(
         "have a users file that is not UTF-8, or pipe several files with byte order marks into one `enqueue`"
     ),
+    Change(
+        "use `words`, `fixed`, `statuses`, `varying` or `add` of a `Reason`",
+        declared=(r"gone: python chronosd\.inspector\.Reason\.(words|fixed|statuses|varying|add)\b.*",),
+    ),
     Change("pass a saved name to `--reason` or `reason=`, or read `reason` from `task errors --json`"),
     Change("query `chronos_tasks_processed_total`, and a Celery task has `throws`"),
     Change("call `Inspector.purge` with `text`"),
