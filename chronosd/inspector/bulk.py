@@ -129,6 +129,8 @@ class Count:
 
     `Inspector.run_all` leaves such dead letters out by default.
     """
+    incomplete_callbacks: int = 0
+    """How many of the tasks that were read are callbacks of groups that have lost a member."""
 
     @property
     def total(self) -> int:
@@ -240,7 +242,7 @@ def count(
 
 
 def _count_in_workflows(queue: QueueKeys, state: State, found: Count, until: float | None) -> Operation[None]:
-    """Adds the tasks of one state to ``found.in_workflows`` and ``found.decisions``.
+    """Adds the tasks of one state to those counts of ``found`` that need the tasks' messages.
 
     It reads messages until the monotonic instant ``until``; with None, it reads none. Running out of time
     clears ``found.is_all_read``, but not ``found.is_exact``.
@@ -252,6 +254,7 @@ def _count_in_workflows(queue: QueueKeys, state: State, found: Count, until: flo
         )
     found.in_workflows += sample.in_workflows
     found.decisions += sample.decisions
+    found.incomplete_callbacks += sample.incomplete_callbacks
     found.is_all_read &= sample.is_all_read
 
 
@@ -275,6 +278,9 @@ def _count_matches(
                 found.sleeping += task.is_sleeping
                 found.in_workflows += task.in_workflow
                 found.decisions += task.decision is not None
+                found.incomplete_callbacks += task.id.endswith(":cb") and task.error.startswith(
+                    "group member "
+                )
         found.states[state.label] = len(ids)
         if is_last:
             return ids

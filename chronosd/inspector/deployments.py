@@ -32,6 +32,8 @@ _MIN_RISE = 0.01
 _MIN_SLOWDOWN = 1.5
 _SLOWDOWN_ERRORS = 2.0
 """The number of standard errors by which the later run times must rank above the earlier ones."""
+_TAIL_ERRORS = 4.0
+"""The same for the share of very slow attempts. It is higher, so that it adds few false alarms."""
 _RISE_ERRORS = 2.0
 """The number of standard errors by which a rise in the share of failures must stand out."""
 
@@ -54,7 +56,8 @@ class Change:
         """Whether the mean run time has grown by half, and by more than chance explains."""
         if self.slowdown < _MIN_SLOWDOWN:
             return False
-        if _rank_score(self.before.run_times, self.after.run_times) >= _SLOWDOWN_ERRORS:
+        before, after = self.before.run_times, self.after.run_times
+        if _rank_score(before, after) >= _SLOWDOWN_ERRORS or _tail_score(before, after) >= _TAIL_ERRORS:
             return True
         # Ranks cannot see a slowdown within one bucket, such as from 70s to 280s.
         before_s, after_s = self.before.mean_s or 0.0, _least_usual_mean_s(self.after)
@@ -65,8 +68,8 @@ class Change:
         """Whether the share of failures has risen by a percentage point, and by more than chance explains."""
         if self.after.failed_share - self.before.failed_share < _MIN_RISE:
             return False
-        error = sqrt(1 / self.before.ended + 1 / self.after.ended)
-        return _stabilized_share(self.after) - _stabilized_share(self.before) >= _RISE_ERRORS * error
+        before, after = self.before, self.after
+        return _rise_score(before.failed, before.ended, after.failed, after.ended) >= _RISE_ERRORS
 
     @property
     def severity(self) -> float:
@@ -101,9 +104,24 @@ def _least_usual_mean_s(counts: KindCounts) -> float:
     return (counts.run_ms / 1000 - slower_s) / usual
 
 
-def _stabilized_share(counts: KindCounts) -> float:
-    """Anscombe's arcsine transform of the share of failures, whose variance is about 1 / attempts."""
-    return 2 * asin(sqrt((min(counts.failed, counts.ended) + 3 / 8) / (counts.ended + 3 / 4)))
+def _tail_score(before: Sequence[int], after: Sequence[int]) -> float:
+    """By how many standard errors more attempts lie above the bucket of the earlier 99th percentile.
+
+    Ranks hardly change if only the slow attempts have become slower.
+    """
+    end = next(index for index, seen in enumerate(accumulate(before), 1) if seen >= 0.99 * sum(before))
+    return _rise_score(sum(before[end:]), sum(before), sum(after[end:]), sum(after))
+
+
+def _rise_score(part_before: int, before: int, part_after: int, after: int) -> float:
+    """By how many standard errors a share of the attempts has risen."""
+    rise = _stabilized_share(part_after, after) - _stabilized_share(part_before, before)
+    return rise / sqrt(1 / before + 1 / after)
+
+
+def _stabilized_share(part: int, total: int) -> float:
+    """Anscombe's arcsine transform of a share, whose variance is about 1 / total."""
+    return 2 * asin(sqrt((min(part, total) + 3 / 8) / (total + 3 / 4)))
 
 
 @dataclass(frozen=True)

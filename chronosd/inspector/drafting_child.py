@@ -11,11 +11,11 @@ from contextlib import suppress
 from typing import IO, TYPE_CHECKING, Any, NoReturn
 
 from chronosd import framework
-from chronosd.client.catalog import bound_call, describe
+from chronosd.client.catalog import describe
 from chronosd.client.draft import Draft, Drafter
 from chronosd.errors import ChronosError, InvalidPayload, InvalidTask, PayloadTooLarge
 from chronosd.handlers.dead_letter_args import letter_without
-from chronosd.handlers.kind import Kind
+from chronosd.handlers.kind import Call, Kind
 from chronosd.handlers.loading.adapter import OtherPool
 from chronosd.handlers.loading.green_threads import patch_if_green
 from chronosd.handlers.loading.load import Handler, load
@@ -82,8 +82,8 @@ def _handler(config: Config, kind: str) -> Handler:
             handler = load(config).handlers.get(kind)
         except OtherPool as error:  # only a daemon's configuration already has Celery's own worker_pool
             handler = load(config.with_application_pool(error.worker_pool)).handlers.get(kind)
-    except ChronosError as error:
-        raise NotLoaded(f"the application's code cannot be loaded: {error}") from None
+    except ChronosError:  # its text may quote the application's settings
+        raise NotLoaded("the application's code cannot be loaded; `chronosd check` says why") from None
     # Celery and Django encode their tasks' arguments themselves.
     if handler is None or handler.is_adapted or (handler.declaration and handler.declaration.is_django):
         raise NoHandler(f"the code on disk has no handler of its own for kind {kind!r}; reload the daemon")
@@ -115,8 +115,10 @@ def _drafts(
                 payload = encode_exactly(handler.args_type, value, "args", drafter.max_payload)
                 draft = drafter.draft(kind, value, **options)
             else:
-                call = bound_call(kind, arguments, value)
-                payload, draft = call.payload, drafter.draft(call, **options)
+                # A default may come from this process's environment, so only the worker may fill it in.
+                values = arguments.parameters.bind((), value)
+                payload = arguments.encode({name: values[name] for name in values if name in value})
+                draft = drafter.draft(Call(kind, values, payload, {}), **options)
             check_dates(text, value, payload)
             if is_copy:
                 check_copy(text, value, payload, handler.validate)

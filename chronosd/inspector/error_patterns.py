@@ -49,7 +49,7 @@ _SHORT_CODE = re.compile(r"(?:status|code|errno)[ =:]+-?(\d{1,3})(?![\w/-]|[.:,]
 _THREE_DIGITS = re.compile(r"(?<![\w./#-])[3-5]\d\d(?![\w/-]|[.:,]\d| ?(?:ms|s|sec\w*|bytes|rows|items)\b)")
 _BEFORE_STATUS = re.compile(
     r"(?:\bhttps?(?:/[\d.]+)?|smtp|status|code|error|exception|response|occurred|unexpected|returned|received"
-    r"|got|\b(?:responded|replied|answered|failed)(?: with)?|\bsa(?:id|ys))[\s:=(\[<'\"]*$",
+    r"|got|\b(?:responded|replied|answered|failed)(?: with)?|\bsa(?:id|ys)|->|(?<!id): )[\s:=(\[<'\"]*$",
     re.IGNORECASE,
 )
 _SMTP_REPLY = re.compile(r""", b['"]| [45]\.\d+\.\d""")

@@ -16,7 +16,7 @@ def spellings(text: str) -> frozenset[str]:
 
     Text from a page also gets its stored form: compact JSON, and invisible characters in place of escapes.
     """
-    forms = {text, text.replace('": ', '":')}
+    forms = {text, text.replace('": ', '":').replace(', "', ',"'), text.replace('": ', '":')}
     forms |= {_SHOWN_ESCAPE.sub(lambda found: chr(int(found[1] or found[2], 16)), form) for form in forms}
     # Celery's repr escapes only apostrophes. Python's escapes backslashes, and escapes apostrophes only if
     # the string has double quotes too.

@@ -45,6 +45,8 @@ def read_typed(text: str, read: Reader) -> Any:
     value = _with_digits(text, numbers, read, value)
     floats, decimals = set(_parts(value, float)), set(_parts(value, Decimal))
     for number in filter(_is_rounded, numbers):
+        if float(number) in floats and f"{float(number):.17g}" == number:
+            continue  # the form in which C and older tools print that very float
         if float(number) in floats or not (_is_integer(number) or _exact(number) in decimals):
             raise _rounding(number)
     return value

@@ -76,5 +76,6 @@ CHANGES = (
     Change("run `chronosd enqueue` with a configuration that has the kind's handler"),
     Change("pass `chronosd enqueue` a number that a float would round, or a kind with serializers"),
     Change("list kinds under `http.enqueue`"),
+    Change("keep a `history` of Celery's tasks, and a secret follows a long argument"),
     Change("go back with `celery`"),
 )

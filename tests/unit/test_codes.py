@@ -13,12 +13,12 @@ RULES = (ROOT / "config" / "prometheus-rules.yaml").read_text()
 
 
 def codes_in_the_source():
-    """The first argument of each `Finding` and `Defect`, and of the census's method that creates findings."""
+    """The first argument of each `Finding` and `Defect`, and of the helpers that create findings."""
     for path in (ROOT / "chronosd").rglob("*.py"):
         source = path.read_text()
         for node in ast.walk(ast.parse(source)) if re.search(r"Finding\(|class Defect\(", source) else ():
             is_call = isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Constant)
-            if is_call and ast.unparse(node.func) in ("Finding", "Defect", "self._warn"):
+            if is_call and ast.unparse(node.func) in ("Finding", "Defect", "self._warn", "_of_retries"):
                 yield node.args[0].value
 
 

@@ -57,7 +57,7 @@ PRIVATE_NAMES = (
     PrivateName("celery.beat", "Scheduler._do_sync", "the key `beat`"),
     PrivateName("celery.beat", "Service._is_stopped", "a separate `celery beat`"),
     PrivateName("celery.bootsteps", "Blueprint._finalize_steps", "bootsteps"),
-    PrivateName("celery.utils.dispatch.signal", "Signal._live_receivers", "the worker's signals"),
+    PrivateName("celery.utils.dispatch.signal", "Signal._live_receivers", "signals and the history"),
     PrivateName("celery.worker.request", "Request._announce_revoked", "terminating tasks"),
     PrivateName("celery.worker.request", "Request._context", "reporting lost and cancelled tasks"),
     PrivateName("celery.worker.request", "Request.acknowledged", "time limits"),

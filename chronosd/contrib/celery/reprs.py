@@ -15,9 +15,9 @@ from celery.app import trace
 from celery.utils.saferepr import saferepr
 from celery.worker.request import Request
 
+from chronosd.contrib.celery.messages import PLAIN_REPRS, REPRS, REPRS_ROOM
 from chronosd.values import preview
 
-_ROOM = preview.MAX_BYTES - len('{"args":"","kwargs":""}')
 _AS_LISTS = str.maketrans("()", "[]")
 
 
@@ -30,7 +30,9 @@ def install() -> None:
     trace.logger.addFilter(_replace_in_record)
 
 
-def _copy_to_retry(headers: dict[str, Any], body: tuple[Any, ...], **_: Any) -> None:
+def _copy_to_retry(
+    headers: dict[str, Any], body: tuple[Any, ...], properties: dict[str, Any], **_: Any
+) -> None:
     task = _state.get_current_task()
     if task is None or (headers["id"], headers["task"]) != (task.request.id, task.name):
         return
@@ -40,6 +42,9 @@ def _copy_to_retry(headers: dict[str, Any], body: tuple[Any, ...], **_: Any) -> 
         headers["argsrepr"] = context.argsrepr
     if context.get("kwargsrepr") and kwargs == context.kwargs:
         headers["kwargsrepr"] = context.kwargsrepr
+    if sum(len(str(headers.get(name))) for name in REPRS) > REPRS_ROOM:
+        plain = (context.get("properties") or {}).get(PLAIN_REPRS, ())
+        properties.update({name: "" for name in REPRS if name not in plain})  # as if the caller had set them
 
 
 def _replace_in_record(record: logging.LogRecord) -> bool:
@@ -57,18 +62,20 @@ def of_long_call(request: Request) -> str:
     Celery cuts a repr at its end, so a long argument pushes out those that follow it. Arguments whose repr
     the caller has replaced stay hidden.
     """
-    args, kwargs, amqp = str(request.argsrepr), str(request.kwargsrepr), request.app.amqp
-    if len(args) + len(kwargs) <= _ROOM:
+    if not (plain := request.message.properties.get(PLAIN_REPRS)):
         return ""
+    args, kwargs, amqp = str(request.argsrepr), str(request.kwargsrepr), request.app.amqp
     levels = request.app.conf.get("task_repr_maxlevels", 3)
 
     def is_celerys(shown: str, value: object, most: int) -> bool:
-        """Whether the caller has left this repr to Celery. JSON has turned tuples into lists since."""
+        """Whether no subclass of Celery's has changed this repr. JSON has turned tuples into lists since."""
         return shown.translate(_AS_LISTS) == str(saferepr(value, most, levels)).translate(_AS_LISTS)
 
-    shows_args = any(is_celerys(args, form(request.args), amqp.argsrepr_maxsize) for form in (tuple, list))
-    shows_kwargs = is_celerys(kwargs, request.kwargs, amqp.kwargsrepr_maxsize)
-    if len(("" if shows_args else args) + ("" if shows_kwargs else kwargs)) > _ROOM // 2:
+    shows_args = "argsrepr" in plain and any(
+        is_celerys(args, form(request.args), amqp.argsrepr_maxsize) for form in (tuple, list)
+    )
+    shows_kwargs = "kwargsrepr" in plain and is_celerys(kwargs, request.kwargs, amqp.kwargsrepr_maxsize)
+    if len(("" if shows_args else args) + ("" if shows_kwargs else kwargs)) > REPRS_ROOM // 2:
         return ""  # as one value, a long repr would lose its middle
     positional = {f"args[{index}]": value for index, value in enumerate(request.args)}
     return preview.of_value(

@@ -105,7 +105,8 @@ async def signal(order: Order) -> str:
     await order.ask(lambda inspector: send_to_wait(inspector, task, name, wait, value))
     if rejection := await asyncio.to_thread(watch_and_log, order.inspector, task.queue, task.id, name):
         raise InvalidTask(f"the task has rejected the value, and goes on waiting: {rejection}")
-    return f"Signal {shortened(name, 80)} is sent to task {_name(task)}."
+    unchecked = ", which has not checked the value yet" if rejection is None else ""
+    return f"Signal {shortened(name, 80)} is sent to task {_name(task)}{unchecked}."
 
 
 async def try_one(order: Order) -> str | Outcome:

@@ -2,6 +2,8 @@
 
 import io
 import json
+import os
+import socket
 from types import SimpleNamespace
 
 import pytest
@@ -204,7 +206,6 @@ def with_code(tmp_path, bench_url):
     ],
 )
 def test_the_code_encodes_the_arguments(enqueue, with_code, text, stored):
-    stored = {"n": 0, "day": None, "amounts": [], "share": 0, "account": None} | stored
     assert enqueue(text, *with_code()).stored == [stored]
     assert enqueue(text, *with_code(), "--count", "2").stored == [stored] * 3
 
@@ -235,6 +236,23 @@ def test_the_code_is_loaded_once_and_computes_the_key_of_each_line(enqueue, with
     assert [args["n"] for args in enqueue(LINES, *with_code(declarations=True)).stored] == [*range(1200)]
     assert {one["key"] for one in bench.look().hashes.values()} == {f"key-{n}" for n in range(1200)}
     assert (tmp_path / "enqueue_application.py.imports").read_text() == "x"
+
+
+def test_root_does_not_import_the_code_of_another_users_daemon(enqueue, with_code, tmp_path, monkeypatch):
+    with socket.socket(socket.AF_UNIX) as listener:
+        monkeypatch.chdir(tmp_path)
+        listener.bind("control")
+        if os.geteuid() == 0:
+            os.chown("control", 65534, 65534)
+        monkeypatch.setattr(os, "geteuid", lambda: 0)
+        done = enqueue(b'{"n": 1}', *with_code(control_socket="control"))
+    assert (done.stored, "run this as that user" in done.err) == ([{"n": 1}], True)
+    assert not (tmp_path / "enqueue_application.py.imports").exists()
+
+
+def test_the_error_of_an_import_is_not_printed(enqueue, with_code):
+    done = enqueue(b"{}", *with_code("raise ValueError('key=sk_live')"))
+    assert ("`chronosd check` says why" in done.err, "sk_live" in done.err) == (True, False)
 
 
 def test_code_that_hangs_is_given_up(enqueue, with_code):

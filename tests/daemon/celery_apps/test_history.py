@@ -130,6 +130,34 @@ def test_an_argument_after_a_long_one_is_found_unless_the_caller_has_hidden_it(p
     assert not inspector.ended_tasks(text="hunter2").tasks
 
 
+def test_a_mask_beyond_celerys_cut_still_hides_its_argument(project, inspector):
+    more = """
+@app.task(bind=True)
+def retried(self, body, token):
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+"""
+    one = project(history={"keep": "1d"}, workers=1, more=more).start()
+    one.script("""
+        from celery.signals import before_task_publish
+        from celery.utils.saferepr import saferepr
+
+        body = "Dear customer, " * 500
+        retried.delay(body=body, token="shown")
+        masked = saferepr({"body": body, "token": "***"}, 1024)
+        retried.apply_async(kwargs={"body": body, "token": "hunter2"}, kwargsrepr=masked)
+
+        @before_task_publish.connect
+        def mask(headers, **_):
+            headers["kwargsrepr"] = headers["kwargsrepr"].replace("hunter2", "***")
+
+        retried.delay(body=body, token="hunter2")
+    """)
+    wait_until(lambda: len(inspector.ended_tasks(outcome="succeeded").tasks) == 3)
+    assert inspector.ended_tasks(outcome="succeeded", text="shown").tasks
+    assert not inspector.ended_tasks(text="hunter2").tasks
+
+
 def test_without_values_long_arguments_are_not_recorded(project, inspector):
     one = project(history={"keep": "1d", "values": False}, workers=1, more=MAIL).start()
     one.script("mail.delay('x' * 5000, 'anna@example.com')")

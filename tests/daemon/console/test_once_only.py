@@ -197,3 +197,19 @@ def test_a_daemon_is_controlled_once_while_redis_is_down(daemon, proxy, tab):
     repeat = page.request.post(sent.value.url, data=sent.value.post_data, headers=headers)
     assert "the repeats changed nothing" in repeat.text()
     assert not one.ask("status")["quiet"]
+
+
+@pytest.mark.parametrize("script", [True, False])
+def test_the_second_click_of_a_double_click_misses_the_buttons_of_the_next_page(tab, shop, script):
+    page = tab(script=script)
+    log_in(page, shop, "queues/default")
+    devtools = page.context.new_cdp_session(page)
+    devtools.send("Animation.setPlaybackRate", {"playbackRate": 0})  # the next page stays new
+    page.reload()
+    page.get_by_role("button", name="Pause", exact=True).click(force=True)
+    page.reload()
+    assert page.get_by_role("button", name="Resume").count() == 0
+    devtools.send("Animation.setPlaybackRate", {"playbackRate": 1})
+    page.get_by_role("button", name="Pause", exact=True).click()
+    page.get_by_role("button", name="Resume").click()
+    expect(page.locator("p.notice")).to_contain_text("is resumed")

@@ -94,7 +94,7 @@ def test_a_waiting_task_is_found_and_its_child_gets_the_signal(
         expect(field).to_have_value(value)
     field.fill(f'{{"note": "{MARKUP}"}}')
     page.get_by_role("button", name="Send signal").click()
-    expect(page.locator(".notice")).to_have_text(f"Signal {MARKUP} is sent to task {child} (review).")
+    expect(page.locator(".notice")).to_contain_text(f"Signal {MARKUP} is sent to task {child} (review)")
 
     page.goto(f"{base}tasks/default/{parent.id}")
     expect(page.locator(".head")).to_contain_text("Completed")

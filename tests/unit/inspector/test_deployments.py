@@ -178,3 +178,8 @@ def test_few_unchanged_kinds_fail_more(share: float, before: int, after: int) ->
 
     sides = binomial(before), binomial(after)
     assert sum(p * q for one, p in sides[0] for other, q in sides[1] if Change(one, other).fails_more) <= 0.03
+
+
+def test_a_kind_is_slower_if_only_its_slow_attempts_have_become_much_slower() -> None:
+    assert Change(timed([0.05] * 2700 + [2] * 300), timed([0.05] * 2700 + [20] * 300)).is_slower
+    assert Change(timed([0.05] * 1000), timed([0.05] * 950 + [30] * 50)).is_slower

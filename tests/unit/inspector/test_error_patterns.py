@@ -51,6 +51,8 @@ def rows(errors: list[str]) -> dict[str, int]:
             "CalledProcessError: Command 'convert {n}.png' returned non-zero exit status 1.",
             "CalledProcessError: Command 'convert {n}.png' returned non-zero exit status 137.",
         ),
+        ("E: cannot send webhook {n}: 503", "E: cannot send webhook {n}: 410"),
+        ("E: POST /charge/{n} -> 503", "E: POST /charge/{n} -> 402"),
         ("OSError: [Errno 2] in job {n}", "OSError: [Errno 13] in job {n}"),
         ("S3Error: upload {n} failed", "S4Error: upload {n} failed"),
     ],

@@ -147,8 +147,7 @@ def test_an_older_page_does_not_run_a_workflow_again(flow, operator):
     flow.bury(flow.take(f"{chain}:0"))
     older = button(operator.get(f"/workflows/{chain}"), "run-workflow")
     flow.revive(f"{chain}:0")
-    flow.finish(f"{chain}:0")
-    flow.bury(flow.take(f"{chain}:1"))
+    flow.bury(flow.take(f"{chain}:0"))
     assert submit(operator, older).endswith("is now blocked, with 1 failed task")
     assert flow.fetch() == []
 
@@ -165,6 +164,16 @@ def test_a_callback_with_a_missing_result_needs_a_confirmation(flow, operator, i
     assert flow.fetch("cbq") == []
     submit(operator, confirmation(question))
     flow.take(f"{group}:cb", "cbq")
+
+
+@pytest.mark.parametrize("do", ["try-one", "run-all"])
+def test_a_row_of_such_callbacks_needs_a_confirmation_too(flow, operator, inspector, do):
+    for _ in range(2):
+        flow.group(group_of(1))
+        inspector.delete_task(inspector.list_tasks("default", "pending").tasks[0].id, "default")
+    question = operator.post("/do", button(asyncio.run(get_complete(operator, "/dead")), do))
+    assert "will run with a missing result" in question.text
+    assert flow.fetch("cbq") == []
 
 
 def test_a_full_server_still_deletes_a_task_once(fresh_bench, fresh_server, namespace, tmp_path):
