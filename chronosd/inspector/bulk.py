@@ -278,7 +278,7 @@ def _count_matches(
                 found.sleeping += task.is_sleeping
                 found.in_workflows += task.in_workflow
                 found.decisions += task.decision is not None
-                found.incomplete_callbacks += task.id.endswith(":cb") and task.error.startswith(
+                found.incomplete_callbacks += task.id.endswith(":cb") and task.last_err.startswith(
                     "group member "
                 )
         found.states[state.label] = len(ids)

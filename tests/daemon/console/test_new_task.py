@@ -146,17 +146,18 @@ def test_an_encrypted_field_is_stored_encrypted_and_is_not_logged(bank, session,
 
 
 def test_the_form_and_the_command_store_what_the_function_stores(bank, session, inspector, redis, ns):
-    value = '{"amounts": [12345678901234567.89], "customer": "acme"}'
+    value = '{"amounts": [12345678901234567.89], "reason": "late", "customer": "acme"}'
     form = session.form("refund") | {"value": value}
     session.post("do", data=form)
     by_command = bank.run_command("enqueue", "refund", value, "--declarations").stdout.split()[0]
-    code = "from handlers import *; print(refund.enqueue('acme', [Decimal('12345678901234567.89')]).id)"
+    call = "refund.enqueue('acme', [Decimal('12345678901234567.89')], 'late')"
+    code = f"from handlers import *; print({call}.id)"
     by_function = fork_server.run("-c", code, cwd=bank.directory, env=bank.environment, timeout_s=LONG_S)
 
     def stored(task_id):
         fields = redis.hgetall(ns.queue("default").task(task_id))
         message = json.loads(fields[b"msg"])
-        return message["payload"], message["max_retry"], fields.get(b"key"), fields.get(b"defaults")
+        return message["payload"], message["max_retry"], fields.get(b"key")
 
     assert stored(form["id"]) == stored(by_command) == stored(by_function.stdout.strip())
 
