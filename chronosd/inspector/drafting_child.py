@@ -69,7 +69,9 @@ def _replies(requests: IO[bytes]) -> Iterator[object]:
         yield error
         return
     yield describe(handler.declaration).options
-    drafter = Drafter(namespace.prefix, config.max_payload, is_cluster=namespace.is_cluster)
+    drafter = Drafter(
+        namespace.prefix, config.max_payload, is_cluster=namespace.is_cluster, declarations=True
+    )
     with suppress(EOFError):
         while True:
             yield list(_drafts(drafter, handler, *pickle.load(requests)))
