@@ -85,7 +85,7 @@ def _handler(config: Config, kind: str) -> Handler:
         except OtherPool as error:  # only a daemon's configuration already has Celery's own worker_pool
             handler = load(config.with_application_pool(error.worker_pool)).handlers.get(kind)
     except ChronosError:  # its text may quote the application's settings
-        raise NotLoaded("the application's code cannot be loaded; `chronosd check` says why") from None
+        raise NotLoaded from None
     # Celery and Django encode their tasks' arguments themselves.
     if handler is None or handler.is_adapted or (handler.declaration and handler.declaration.is_django):
         raise NoHandler(f"the code on disk has no handler of its own for kind {kind!r}; reload the daemon")

@@ -252,7 +252,7 @@ def test_root_does_not_import_the_code_of_another_users_daemon(enqueue, with_cod
 
 def test_the_error_of_an_import_is_not_printed(enqueue, with_code):
     done = enqueue(b"{}", *with_code("raise ValueError('key=sk_live')"))
-    assert ("`chronosd check` says why" in done.err, "sk_live" in done.err) == (True, False)
+    assert ("to see why: chronosd check" in done.err, "sk_live" in done.err) == (True, False)
 
 
 def test_code_that_hangs_is_given_up(enqueue, with_code):
