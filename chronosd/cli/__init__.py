@@ -13,6 +13,7 @@ The others are::
 
     toolkit/                       the tools for writing a command
     control                        the commands that use the daemon's control socket
+    drafting                       how ``enqueue`` turns arguments into tasks
     drop_index                     ``queue drop-index``
     manual                         ``help``
     manual_search                  ranks the manual's sections for ``help``

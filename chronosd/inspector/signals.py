@@ -76,6 +76,6 @@ def watch_for_rejection(inspector: Inspector, queue: str, task_id: str, signal: 
 def watch_and_log(inspector: Inspector, queue: str, task_id: str, signal: str) -> str | None:
     """Calls `watch_for_rejection`, and records the signal with that result in the action log."""
     rejection = watch_for_rejection(inspector, queue, task_id, signal)
-    verdict = "not yet checked by the task" if rejection is None else "rejected" if rejection else "accepted"
-    inspector._log(Action("task signal", queue, task=task_id, detail=f"{signal}: {verdict}"))
+    result = "not yet checked by the task" if rejection is None else "rejected" if rejection else "accepted"
+    inspector._log(Action("task signal", queue, task=task_id, detail=f"{signal}: {result}"))
     return rejection
