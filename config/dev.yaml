@@ -24,8 +24,6 @@ handlers:
   always:wrong: handlers_example.wrong:always_wrong
   payment:charge: handlers_example.payments:charge
 
-declarations: true
-
 workers: 2
 concurrency: auto
 

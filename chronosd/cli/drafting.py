@@ -24,8 +24,6 @@ if TYPE_CHECKING:
 
 def read_declarations(client: Client, config: Config | None, kind: str) -> None:
     """Reads the declarations that workers have published into the client's catalog."""
-    # Unlike a library client, the command reads the declarations even without that setting, to print
-    # warnings.
     from chronosd.client.catalog import BRIEF_S
 
     catalog = client.core.drafter.catalog
@@ -33,7 +31,7 @@ def read_declarations(client: Client, config: Config | None, kind: str) -> None:
     catalog.warns_of_unknown = config is None or not config.all_kinds or kind in config.all_kinds
     if catalog.applies:
         client.core.look_up(kind)
-    else:
+    else:  # the command still checks the kind and its arguments
         with suppress(BrokerError):  # a mistake in the input is reported before an outage
             client.core.drive(catalog.read(BRIEF_S))
 
@@ -50,10 +48,9 @@ class Drafting:
         self.arguments = ArgumentCheck(client.core, kind)
         self._application, self._kind = application, kind
         catalog = client.core.drafter.catalog
-        self._declarations = bool(catalog.applies)
-        is_unknown = catalog.kinds and kind not in catalog.kinds
-        if application is not None and (is_unknown or not self._declarations):
-            catalog.warn_of_call(kind, options)
+        self._declarations = catalog.applies
+        if catalog.kinds:  # neither the application nor `declarations: false` warns of an unknown kind
+            catalog.warn_if_unknown(kind)
 
     def drafts(self, texts: Sequence[str]) -> Iterator[Draft]:
         """Yields a draft for each text of valid JSON. Raises InvalidTask, PayloadTooLarge, ChronosError."""

@@ -58,7 +58,7 @@ async def _shared(harness: Harness, count: int) -> float:
         for i in todo:
             await client.enqueue("bench:async", payload(i), queue=QUEUE)
 
-    async with AsyncClient(harness.server.url, namespace=NAMESPACE, timeout=30) as client:
+    async with AsyncClient(harness.server.url, namespace=NAMESPACE, timeout=30, declarations=False) as client:
         began = perf_counter()
         await asyncio.gather(*(call_repeatedly(client) for _ in range(CALLERS)))
         return perf_counter() - began

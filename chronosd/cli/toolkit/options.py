@@ -100,7 +100,7 @@ class Server:
         if self.config is not None:
             options = {"max_payload": self.config.max_payload, "confirm": dict(self.config.redis.confirm)}
             declarations = self.config.declarations if declarations is None else declarations
-        options["declarations"] = declarations
+        options["declarations"] = declarations is not False
         with Client(self.url, namespace=self.namespace, password=self.password, **options) as client:
             yield client
 

@@ -29,12 +29,9 @@ def with_declarations(catalog: Catalog, workflow: W, expected: type[W]) -> W:
         )
     if isinstance(workflow, Group):
         workflow.check()  # first, because rebuilding too many members takes seconds
-    named = [(task.message.kind, task.given) for task in tasks_of(workflow) if task.given is not None]
-    if catalog.applies and named:
+    if catalog.applies and any(task.given is not None for task in tasks_of(workflow)):
         rebuilt: W = _rebuilt(catalog, workflow)
         return rebuilt
-    for name, given in named:
-        catalog.resolve(name, None, given)  # here it only warns
     return workflow
 
 

@@ -13,6 +13,7 @@ from chronosd.cli.main import main
 from chronosd.inspector import Inspector
 from tests.support.waiting import LONG_S
 
+UNPUBLISHED = "warning: kind 'k' gets no declared options, because no worker has published any yet\n"
 LINES = b"".join(b'{"n": %d}\n' % n for n in range(1200))
 
 
@@ -45,7 +46,7 @@ def enqueue(bench, bench_url, capsys, monkeypatch):
 )
 def test_a_document_is_one_task_and_json_lines_are_one_each(enqueue, text, stored):
     done = enqueue(text.encode())
-    assert (done.code, done.err, done.stored) == (0, "", stored)
+    assert (done.code, done.err, done.stored) == (0, UNPUBLISHED, stored)
 
 
 def test_lines_are_enqueued_in_order_with_the_options_and_with_progress(enqueue, monkeypatch):
@@ -92,7 +93,7 @@ def test_options_for_one_task_are_refused_with_lines(enqueue, option):
 def test_a_duplicate_is_named_and_the_other_lines_are_enqueued(enqueue):
     done = enqueue(b"1\n2\n1\n3\n", "--unique", "1h")
     assert (done.code, done.stored) == (1, [1, 2, 3])
-    assert done.err.startswith("line 3: not enqueued")
+    assert done.err.startswith(f"{UNPUBLISHED}line 3: not enqueued")
     assert done.out.startswith("3 tasks  k  q  pending")
 
 

@@ -1,4 +1,4 @@
-"""With ``declarations``, a task that is enqueued by name gets the options that its kind declares."""
+"""A task that is enqueued by name gets the options that its kind declares."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ import pytest
 from chronosd import (
     AsyncClient,
     BrokerError,
+    BrokerRefused,
     Chain,
     Client,
     DuplicateTask,
     Group,
     InvalidTask,
     Kind,
+    State,
     Worker,
     handler,
 )
@@ -87,8 +89,8 @@ def function(request):
 
 
 @pytest.fixture
-def applying(redis_url, namespace):
-    with Client(redis_url, namespace=namespace, timeout=LONG_S, declarations=True) as client:
+def ignoring(redis_url, namespace):
+    with Client(redis_url, namespace=namespace, timeout=LONG_S, declarations=False) as client:
         yield client
 
 
@@ -103,24 +105,24 @@ def warnings_in(caplog):
     return [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
 
 
-def test_a_name_gets_the_declared_options_and_shares_the_lock_of_its_function(function, applying, redis, ns):
-    info = applying.enqueue("pay", PAYMENT)
+def test_a_name_gets_the_declared_options_and_shares_the_lock_of_its_function(function, client, redis, ns):
+    info = client.enqueue("pay", PAYMENT)
     assert (info.queue, info.max_retry, info.retention) == ("ledger", 0, 3600)
     stored = redis.hmget(ns.queue("ledger").task(info.id), "key", "defaults")
     assert stored == [str(TENANT).encode(), b"currency"]
     with pytest.raises(DuplicateTask):
-        applying.enqueue(function.bind("acme", 5))
+        client.enqueue(function.bind("acme", 5))
     with pytest.raises(DuplicateTask):
-        applying.enqueue("pay", PAYMENT | {"currency": "EUR"})
+        client.enqueue("pay", PAYMENT | {"currency": "EUR"})
 
 
-def test_the_options_of_the_call_override_the_declared_ones(function, applying):
-    infos = [applying.enqueue("pay", PAYMENT, queue="other", unique=False) for _ in range(2)]
+def test_the_options_of_the_call_override_the_declared_ones(function, client):
+    infos = [client.enqueue("pay", PAYMENT, queue="other", unique=False) for _ in range(2)]
     assert [(info.queue, info.max_retry) for info in infos] == [("other", 0)] * 2
 
 
-def test_each_form_of_enqueue_many_gets_them(function, applying):
-    infos = applying.enqueue_many(
+def test_each_form_of_enqueue_many_gets_them(function, client):
+    infos = client.enqueue_many(
         [
             ("pay", PAYMENT),
             ["pay", PAYMENT | {"amount": 6}],
@@ -134,7 +136,7 @@ def test_each_form_of_enqueue_many_gets_them(function, applying):
 
 def test_concurrent_async_calls_get_them_with_one_read_and_keep_their_order(published, redis_url, redis, ns):
     async def enqueue():
-        async with AsyncClient(redis_url, namespace=ns.prefix, timeout=LONG_S, declarations=True) as client:
+        async with AsyncClient(redis_url, namespace=ns.prefix, timeout=LONG_S) as client:
             return await asyncio.gather(*(client.enqueue("mail", n, key="k") for n in range(50)))
 
     def reads():
@@ -147,56 +149,50 @@ def test_concurrent_async_calls_get_them_with_one_read_and_keep_their_order(publ
     assert stream == [info.id for info in infos]
 
 
-def test_a_workflow_gets_them_when_it_is_enqueued(function, applying, client, redis, ns):
+def test_a_workflow_gets_them_when_it_is_enqueued(function, client, ignoring, redis, ns):
     members = Group().add("pay", PAYMENT, unique=False).add(function.bind("b", 1), unique=False, queue="own")
     group = members.on_complete("mail", allow_failures=True)
     chain = Chain().then("pay", PAYMENT, unique=False).then_group(group)
-    info = applying.enqueue_chain(chain)
-    assert [task.queue for task in applying.workflow(info.id).tasks] == ["ledger", "ledger", "own", "mail"]
+    info = client.enqueue_chain(chain)
+    assert [task.queue for task in client.workflow(info.id).tasks] == ["ledger", "ledger", "own", "mail"]
     key, plan = redis.hmget(ns.queue("ledger").task(info.first.id), "key", "plan")
     assert key == str(TENANT).encode()
     assert b"allow_failures" in plan
     nested = Group().add_chain(Chain().then("pay", PAYMENT, unique=False))
-    assert applying.enqueue_group(nested).members[0].queue == "ledger"
-    assert client.enqueue_chain(chain).first.queue == "default", "the caller's chain is unchanged"
+    assert client.enqueue_group(nested).members[0].queue == "ledger"
+    assert ignoring.enqueue_chain(chain).first.queue == "default", "the caller's chain is unchanged"
 
 
-def test_a_workflow_rejects_declared_options_that_it_cannot_have(function, applying):
+def test_a_workflow_rejects_declared_options_that_it_cannot_have(function, client):
     with pytest.raises(InvalidTask, match=r"task 2 of the chain: unique: .* pass unique=False"):
-        applying.enqueue_chain(Chain().then("other").then("pay", PAYMENT))
+        client.enqueue_chain(Chain().then("other").then("pay", PAYMENT))
     with pytest.raises(InvalidTask, match="member 1 of the group: discard"):
-        applying.enqueue_group(Group().add("mail"))
+        client.enqueue_group(Group().add("mail"))
 
 
-def test_without_the_setting_a_workflow_is_warned_of_too(pay, client, caplog):
-    client.enqueue_chain(Chain().then("other").then("mail"))
-    (warning,) = warnings_in(caplog)
-    assert warning.startswith("kind 'mail' declares queue 'mail', discard")
-
-
-def test_a_stored_schedule_gets_them(function, applying, redis, ns):
-    applying.schedule("monthly", "pay", PAYMENT, cron="0 0 1 * *")
+def test_a_stored_schedule_gets_them(function, client, redis, ns):
+    client.schedule("monthly", "pay", PAYMENT, cron="0 0 1 * *")
     assert str(TENANT).encode() in redis.hget(ns.queue("ledger").timetable, "monthly")
 
 
-def test_an_outbox_row_has_them_and_the_relay_adds_none(function, applying, client, database):
-    row = Outbox(applying).add(database, "pay", PAYMENT).row
+def test_an_outbox_row_has_them_and_the_relay_adds_none(function, client, ignoring, database):
+    row = Outbox(client).add(database, "pay", PAYMENT).row
     options = json.loads(row.options)
     assert (options["queue"], options["key"], options["unique"]) == ("ledger", str(TENANT), 3600)
-    assert json.loads(Outbox(applying).add(database, "mail").row.options)["discard"] is True
-    assert draft_of_row(Outbox(client).add(database, "pay", PAYMENT).row).new.lock_ms == 0
+    assert json.loads(Outbox(client).add(database, "mail").row.options)["discard"] is True
+    assert draft_of_row(Outbox(ignoring).add(database, "pay", PAYMENT).row).new.lock_ms == 0
 
 
 def test_an_async_outbox_reads_them_too(published, redis_url, namespace, database):
     async def add():
-        async with AsyncClient(redis_url, namespace=namespace, timeout=LONG_S, declarations=True) as client:
+        async with AsyncClient(redis_url, namespace=namespace, timeout=LONG_S) as client:
             return await Outbox(client).aadd(database, "pay", PAYMENT)
 
     assert asyncio.run(add()).queue == "ledger"
 
 
 def test_an_outbox_takes_a_task_while_redis_is_down_and_warns_once(tmp_path, database, caplog):
-    with Client(f"unix://{tmp_path}/none", declarations=True, timeout=LONG_S) as client:
+    with Client(f"unix://{tmp_path}/none", timeout=LONG_S) as client:
         assert [Outbox(client).add(database, "pay", PAYMENT).queue for _ in range(2)] == ["default"] * 2
     (warning,) = warnings_in(caplog)
     assert "without their declared options" in warning
@@ -208,7 +204,7 @@ def test_an_outbox_does_not_wait_for_a_silent_server_again(
 ):
     """If it waited for the client's timeout of an hour, the test would time out."""
     monkeypatch.setattr(catalog, "FRESH_S", -1)
-    with Client(proxy.url, namespace=ns.prefix, timeout="1h", declarations=True) as client:
+    with Client(proxy.url, namespace=ns.prefix, timeout="1h") as client:
         proxy.mode = "pass" if had_read else "refuse"
         first = Outbox(client).add(database, "pay", PAYMENT)
         proxy.mode = "mute"
@@ -217,67 +213,97 @@ def test_an_outbox_does_not_wait_for_a_silent_server_again(
 
 
 def test_a_call_after_an_outage_of_the_outbox_reads_them_at_once(published, proxy, ns, database):
-    with Client(proxy.url, namespace=ns.prefix, timeout=LONG_S, declarations=True) as client:
+    with Client(proxy.url, namespace=ns.prefix, timeout=LONG_S) as client:
         proxy.mode = "refuse"
         Outbox(client).add(database, "pay", PAYMENT)
         proxy.mode = "pass"
         assert client.enqueue("pay", PAYMENT).queue == "ledger"
 
 
-def test_a_call_before_any_publication_gets_one_warning(applying, caplog):
-    assert [applying.enqueue("pay", PAYMENT).queue for _ in range(2)] == ["default"] * 2
+def test_a_call_before_any_publication_gets_one_warning(client, caplog):
+    assert [client.enqueue("pay", PAYMENT).queue for _ in range(2)] == ["default"] * 2
     assert warnings_in(caplog) == [
         "kind 'pay' gets no declared options, because no worker has published any yet"
     ]
 
 
-def test_a_client_that_has_found_no_publication_soon_looks_again(applying, request, monkeypatch):
+def test_a_client_that_has_found_no_publication_soon_looks_again(client, request, monkeypatch):
     monkeypatch.setattr(catalog, "FRESH_S", 3600)
-    assert applying.enqueue("pay", PAYMENT).queue == "default"
+    assert client.enqueue("pay", PAYMENT).queue == "default"
     request.getfixturevalue("published")
-    wait_until(lambda: applying.enqueue("pay", PAYMENT).queue == "ledger", timeout_s=PROMPT_S)
+    wait_until(lambda: client.enqueue("pay", PAYMENT).queue == "ledger", timeout_s=PROMPT_S)
 
 
-def test_a_client_that_keeps_finding_no_publication_reads_at_the_usual_interval(applying, monkeypatch):
+def test_a_client_that_keeps_finding_no_publication_reads_at_the_usual_interval(client, monkeypatch):
     began_at, now, reads = math.ceil(monotonic()), 0, []
     monkeypatch.setattr(catalog, "monotonic", lambda: began_at + now)
     monkeypatch.setattr(catalog, "published_kinds", lambda ns: reads.append(now) or published_kinds(ns))
     for now in range(20):  # noqa: B007 - the clock reads it
-        applying.enqueue("pay", PAYMENT)
+        client.enqueue("pay", PAYMENT)
     assert reads == [0, 1, 2, 3, 4, 5, 16]
 
 
-def test_an_imported_function_validates_the_arguments_and_computes_the_key(pay, applying, redis, ns):
-    info = applying.enqueue("book", {"day": "2026-02-03"})
+def test_an_imported_function_validates_the_arguments_and_computes_the_key(pay, client, redis, ns):
+    info = client.enqueue("book", {"day": "2026-02-03"})
     assert redis.hget(ns.queue("ledger").task(info.id), "key") == b"2026-02-03"
     for args, problem in (
         ({"day": "soon"}, "do not match"),
         ({"day": "2026-02-03", "x": 1}, "no parameter 'x'"),
     ):
         with pytest.raises(InvalidTask, match=f"^book: .*{problem}"):
-            applying.enqueue("book", args)
+            client.enqueue("book", args)
 
 
-def test_a_published_key_function_makes_the_call_pass_a_key(published, applying):
+def test_a_published_key_function_makes_the_call_pass_a_key(published, client):
     with pytest.raises(InvalidTask, match="book: key: its handler computes it"):
-        applying.enqueue("book", {"day": "2026-02-03"})
-    assert [applying.enqueue("book", {}, key=key).queue for key in ("k", False)] == ["ledger"] * 2
+        client.enqueue("book", {"day": "2026-02-03"})
+    assert [client.enqueue("book", {}, key=key).queue for key in ("k", False)] == ["ledger"] * 2
 
 
-def test_without_the_setting_a_call_that_loses_options_is_warned_of_once(pay, client, caplog):
-    client.enqueue("mail", queue="mail", discard=False)
-    assert [client.enqueue("pay", PAYMENT, max_retry=1).queue for _ in range(2)] == ["default"] * 2
-    (warning,) = warnings_in(caplog)
-    assert warning.startswith("kind 'pay' declares queue 'ledger', key, unique, retention, which")
-
-
-@pytest.mark.parametrize("setting", [None, False])
-def test_a_client_that_does_not_apply_them_reads_nothing(published, setting, redis_url, redis, ns, caplog):
+def test_a_client_that_ignores_them_reads_nothing(published, ignoring, redis, caplog):
     before = redis.info("commandstats")["cmdstat_hgetall"]["calls"]
-    with Client(redis_url, namespace=ns.prefix, timeout=LONG_S, declarations=setting) as client:
-        assert client.enqueue("pay", PAYMENT).queue == client.enqueue_many([("pay", 1)])[0].queue == "default"
+    assert ignoring.enqueue("pay", PAYMENT).queue == ignoring.enqueue_many([("pay", 1)])[0].queue == "default"
     assert redis.info("commandstats")["cmdstat_hgetall"]["calls"] == before
     assert not warnings_in(caplog)
+
+
+def test_a_call_of_a_function_or_of_a_kind_reads_nothing(published, client, redis, ns):
+    """The adapters for Celery and Django enqueue a `Kind`, and pass all options themselves."""
+    redis.set(ns.kinds, "no hash")
+    assert client.enqueue(published.bind("acme", 5)).queue == "ledger"
+    assert client.enqueue(Kind("pay"), PAYMENT).queue == "default"
+
+
+def test_a_user_who_may_not_read_them_is_told_both_remedies(published, redis, redis_url, ns):
+    url = redis_url.replace("://", f"://{ns.prefix}:secret@")
+    redis.execute_command("ACL", "SETUSER", ns.prefix, "on", ">secret", "~*", "+@all", "-hgetall")
+    try:
+        with Client(url, namespace=ns.prefix, timeout=LONG_S) as client:
+            with pytest.raises(BrokerRefused, match=f"read {ns.prefix}:kinds, or pass declarations=False"):
+                client.enqueue("pay", PAYMENT)
+            with Client(url, namespace=ns.prefix, timeout=LONG_S, declarations=False) as ignoring:
+                assert ignoring.enqueue("pay", PAYMENT, queue="ledger").queue == "ledger"
+            redis.execute_command("ACL", "SETUSER", ns.prefix, "+hgetall")
+            assert client.enqueue("pay", PAYMENT).max_retry == 0
+    finally:
+        redis.execute_command("ACL", "DELUSER", ns.prefix)
+
+
+@pytest.mark.usefixtures("own_application")
+def test_two_calls_by_name_charge_once_although_the_handler_fails(redis_url, client, ns):
+    charges = []
+
+    @handler("charge", queue="payments", max_retry=0, unique="1h")
+    def charge(order: int) -> None:
+        charges.append(order)
+        raise ConnectionError
+
+    task = client.enqueue("charge", {"order": 7})
+    with pytest.raises(DuplicateTask):
+        client.enqueue("charge", {"order": 7})
+    with Worker([charge], redis=redis_url, namespace=ns.prefix):
+        wait_until(lambda: client.status(task).state is State.ARCHIVED)
+    assert (task.queue, charges) == ("payments", [7])
 
 
 def test_false_ignores_them_silently(pay, caplog):
@@ -285,8 +311,8 @@ def test_false_ignores_them_silently(pay, caplog):
     assert not warnings_in(caplog)
 
 
-def test_an_unknown_kind_gets_one_warning_with_a_suggestion(published, applying, caplog):
-    applying.enqueue_many([("pai", 1), ("pai", 2)])
+def test_an_unknown_kind_gets_one_warning_with_a_suggestion(published, client, caplog):
+    client.enqueue_many([("pai", 1), ("pai", 2)])
     (warning,) = warnings_in(caplog)
     assert "no daemon has announced a handler for kind 'pai'" in warning
     assert warning.endswith("if the handler is new, reload or restart the daemon")
@@ -294,7 +320,7 @@ def test_an_unknown_kind_gets_one_warning_with_a_suggestion(published, applying,
 
 
 def test_a_recording_client_records_them(pay):
-    client = RecordingClient(declarations=True)
+    client = RecordingClient()
     client.enqueue("pay", PAYMENT)
     (task,) = client.enqueued
     assert (task.queue, task.key, task.args) == ("ledger", str(TENANT), PAYMENT)
@@ -305,29 +331,30 @@ def test_a_recording_client_records_them(pay):
 def test_clients_take_the_setting_from_the_file(pay, tmp_path, redis_url, namespace):
     path = tmp_path / "chronos.yaml"
     keys = {"redis": redis_url, "namespace": namespace, "queues": ["ledger"], "handlers": ["tasks"]}
-    path.write_text(json.dumps(keys | {"declarations": True}))
-    for sort in (Client, RecordingClient):
-        with sort.from_config(path, timeout=LONG_S) as client:
-            assert client.enqueue("pay", PAYMENT).queue == "ledger"
+    for setting, queue in (({}, "ledger"), ({"declarations": False}, "default")):
+        path.write_text(json.dumps(keys | setting))
+        for sort in (Client, RecordingClient):
+            with sort.from_config(path, timeout=LONG_S) as client:
+                assert client.enqueue("pay", PAYMENT).queue == queue
 
 
 def test_a_client_follows_changes_and_keeps_what_redis_loses(
-    published, applying, runner, redis, ns, monkeypatch
+    published, client, runner, redis, ns, monkeypatch
 ):
     monkeypatch.setattr(catalog, "FRESH_S", -1)
-    assert applying.enqueue("mail").queue == "mail"
+    assert client.enqueue("mail").queue == "mail"
     runner.run(Publication(ns, ["other"], {"mail": PublishedKind({"queue": "post", "of_later": 1})}).store())
-    assert applying.enqueue("mail").queue == "post"
+    assert client.enqueue("mail").queue == "post"
     redis.delete(ns.kinds)
-    assert applying.enqueue("mail").queue == "post"
+    assert client.enqueue("mail").queue == "post"
     redis.set(ns.kinds, "no hash")
-    assert applying.enqueue("mail").queue == "post"
+    assert client.enqueue("mail").queue == "post"
 
 
-def test_nothing_is_enqueued_if_they_have_never_been_read(published, applying, redis, ns):
+def test_nothing_is_enqueued_if_they_have_never_been_read(published, client, redis, ns):
     redis.set(ns.kinds, "no hash")
     with pytest.raises(BrokerError, match="could not read the declarations"):
-        applying.enqueue("pay", PAYMENT)
+        client.enqueue("pay", PAYMENT)
     assert not redis.exists(ns.queue("default").stream)
 
 

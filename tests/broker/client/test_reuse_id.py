@@ -24,6 +24,7 @@ from chronosd import (
 )
 from chronosd.broker.tasks import finish
 from chronosd.cli.main import main
+from chronosd.client.outbox import OutboxRow, draft_of_row
 from chronosd.client.outbox.relay import Relay
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
@@ -128,10 +129,10 @@ def test_a_resent_call_does_not_conflict_with_its_own_completed_task(flow, proxy
 def test_the_command_rejects_the_id_of_a_completed_task(bench, bench_url, capsys):
     leave(bench, State.COMPLETED)
     words = ["enqueue", "k", "-q", "q", "--redis", bench_url, "--namespace", bench.namespace.prefix]
-    assert main([*words, "--id", "a", "--no-reuse-id"]) == 1
-    errors = capsys.readouterr().err
-    assert "'a' is in use" in errors
-    assert "warning: a task of kind 'k' has reuse_id=False but no retention" in errors
+    assert main([*words, "--id", "a", "--no-reuse-id"]) == 2
+    assert "requires a retention" in capsys.readouterr().err
+    assert main([*words, "--id", "a", "--no-reuse-id", "--retention", "1h"]) == 1
+    assert "'a' is in use" in capsys.readouterr().err
     assert main([*words, "--no-reuse-id"]) != 0
     assert "--no-reuse-id requires --id" in capsys.readouterr().err
     assert main([*words, "--id", "a"]) == 0
@@ -170,11 +171,10 @@ def reject(task):
     ("func", "options", "is_free"),
     [
         (lambda task: None, {}, False),
-        (lambda task: None, {"retention": None}, True),
         (reject, {}, False),
         (reject, {"discard": True}, True),
     ],
-    ids=["completed", "not kept", "archived", "discarded"],
+    ids=["completed", "archived", "discarded"],
 )
 def test_an_inline_client_keeps_an_id_as_long_as_redis_would(func, options, is_free):
     client = RecordingClient(inline=True, raise_errors=False, handlers={"k": func})
@@ -192,21 +192,22 @@ def test_an_inline_client_forgets_a_task_that_another_has_replaced():
     assert [record.reuse_id for record in client.enqueued] == [False, True, False]
 
 
-@pytest.mark.parametrize(
-    ("kind", "declarations", "warnings"),
-    [(Kind("k"), None, 1), (Kind("k", retention="1d"), None, 0), ("kept", True, 0), ("kept", False, 1)],
-    ids=["none", "of the kind", "declared", "declared but ignored"],
-)
-def test_a_client_warns_once_of_a_kind_without_retention(
-    client_url, namespace, caplog, kind, declarations, warnings
-):
+def test_a_call_without_a_retention_is_rejected_unless_its_kind_declares_one():
     @handler("kept", retention="1d")
     def kept(): ...
 
-    with Client(client_url, namespace=namespace, timeout=LONG_S, declarations=declarations) as client:
-        for task_id in "ab":
-            client.enqueue(kind, task_id=task_id, reuse_id=False)
-    assert caplog.text.count("reuse_id=False but no retention") == warnings
+    client = RecordingClient()
+    for options in ({}, {"retention": 0}):
+        with pytest.raises(InvalidTask, match=r"reuse_id: False requires a retention.*; set retention"):
+            client.enqueue("k", task_id="a", reuse_id=False, **options)
+    client.enqueue(Kind("k", retention="1d"), task_id="b", reuse_id=False)
+    client.enqueue("kept", task_id="c", reuse_id=False)
+    assert [record.id for record in client.enqueued] == ["b", "c"]
+
+
+def test_a_stored_outbox_row_without_a_retention_is_still_relayed():
+    options = '{"namespace":"chronos","queue":"q","max_retry":25,"reuse_id":false,"receipt":"r"}'
+    assert not draft_of_row(OutboxRow(0.0, "a", "k", "{}", options)).new.may_reuse_id
 
 
 @pytest.mark.parametrize(

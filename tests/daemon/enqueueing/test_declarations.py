@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from chronosd import Client, Worker, current_task, handler, log
+from chronosd import Client, Kind, Worker, current_task, handler, log
 from chronosd.broker.admin.kinds import published_kinds
 from chronosd.handlers.kind import declarations
 from tests.support.waiting import LONG_S, wait_until
@@ -28,7 +28,7 @@ CONFIG = {"handlers": ["handlers"], "queues": ["default", "mail"]}
 
 
 def test_the_command_and_a_handler_apply_them(daemon, redis, ns, inspector):
-    one = daemon(handlers=HANDLERS, config=CONFIG, declarations=True).start()
+    one = daemon(handlers=HANDLERS, config=CONFIG).start()
     wait_until(lambda: redis.exists(ns.kinds), what="the publication")
 
     def enqueue(*words):
@@ -49,33 +49,28 @@ def test_the_command_and_a_handler_apply_them(daemon, redis, ns, inspector):
     assert wait_until(one.ledger.ends, what="the handler") == {"ledger": 1}
 
 
-def test_without_the_setting_the_commands_warn_and_recommend_it(daemon, redis, redis_url, ns):
+def test_the_command_applies_them_while_no_daemon_runs(daemon, redis, redis_url, ns):
     one = daemon(handlers=HANDLERS, config=CONFIG).start()
     wait_until(lambda: redis.exists(ns.kinds), what="the publication")
     assert one.stop() == 0
 
-    lost = one.run_command("enqueue", "pay", '{"account": "a"}')
-    assert " default " in lost.stdout
-    assert "warning: kind 'pay' declares queue 'ledger', unique, max_retry, discard" in lost.stderr
     unknown = one.run_command("enqueue", "pai")
     assert unknown.returncode == 0
     assert "kind 'pai' (did you mean 'pay'?)" in unknown.stderr
     server = ("--redis", redis_url, "--namespace", ns.prefix)
-    assert " ledger " in one.run_command("enqueue", "pay", "--declarations", *server).stdout
-    meaning = json.loads(one.run_command("check", "--json").stdout)["meaning"]["declarations"]
-    assert meaning.endswith("ignore the options of pay, book; `declarations: true` is recommended")
+    assert " ledger " in one.run_command("enqueue", "pay", *server).stdout
 
 
 def test_a_schedule_of_the_file_must_name_the_declared_queue(daemon):
-    def check(declarations, **more):
+    def check(config=CONFIG, **more):
         schedules = {"daily": {"kind": "pay", "every": "1d", "args": {"account": "a"}, **more}}
-        one = daemon(handlers=HANDLERS, config=CONFIG, schedules=schedules, declarations=declarations)
+        one = daemon(handlers=HANDLERS, config=config, schedules=schedules)
         return one.run_command("check")
 
-    rejected = check(True)
+    rejected = check()
     assert rejected.returncode == 78
     assert "schedules.daily: kind pay declares the queue ledger; add `queue: ledger`" in rejected.stderr
-    assert check(True, queue="default").returncode == check(None).returncode == 0
+    assert check(queue="default").returncode == check(CONFIG | {"declarations": False}).returncode == 0
 
 
 def test_a_worker_in_the_process_publishes_and_applies_them(redis_url, redis, ns, monkeypatch):
@@ -89,8 +84,8 @@ def test_a_worker_in_the_process_publishes_and_applies_them(redis_url, redis, ns
         return current_task().client.enqueue("declared:inner").queue
 
     with (
-        Worker([inner, outer], redis=redis_url, namespace=ns.prefix, declarations=True),
-        Client(redis_url, namespace=ns.prefix, timeout=LONG_S, declarations=True) as client,
+        Worker([inner, outer], redis=redis_url, namespace=ns.prefix),
+        Client(redis_url, namespace=ns.prefix, timeout=LONG_S) as client,
     ):
         wait_until(lambda: redis.exists(ns.kinds), what="the publication")
         del declarations[-2:]  # so that only the publication is left
@@ -103,7 +98,7 @@ def test_a_worker_whose_publication_is_refused_warns_once_runs_tasks_and_tries_a
     redis.set(ns.kinds, "no hash")
     one = daemon(workers=1).start()
     wait_until(lambda: one.log_records("could not publish the declarations"), what="the warning")
-    task = client.enqueue("count")
+    task = client.enqueue(Kind("count"))
     wait_until(lambda: one.ledger.ends()[task.id], what="the task")
     redis.delete(ns.kinds)
     wait_until(lambda: redis.exists(ns.kinds), what="the publication")
@@ -159,7 +154,7 @@ def test_every_form_of_schedule_skips_for_a_task_with_equal_arguments(daemon, cl
 
 
 def test_without_the_code_the_command_asks_for_a_computed_key(daemon, redis, ns):
-    one = daemon(handlers=HANDLERS, config=CONFIG, declarations=True).start()
+    one = daemon(handlers=HANDLERS, config=CONFIG).start()
     wait_until(lambda: redis.exists(ns.kinds), what="the publication")
     (one.directory / "handlers.py").unlink()
     assert "--key" in one.run_command("enqueue", "book", '{"account": "a"}').stderr

@@ -23,7 +23,7 @@ def _no_server_of_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_the_annotated_file_is_right_and_its_values_are_the_defaults() -> None:
     config = load(CONFIG / "chronos.yaml")
-    own = {"queues", "handlers", "pythonpath", "declarations"}
+    own = {"queues", "handlers", "pythonpath"}
     for key, info in Config.model_fields.items():
         if key not in own and info.alias != MODULES:
             assert getattr(config, key) == info.default, key
