@@ -10,11 +10,12 @@ Nothing here depends on handlers or Redis. Start with ``round_trip``::
     payload_size      rejects an oversized value before it is serialised
     plain_types       checks values of the usual types without pydantic
     readers           reads JSON as a declared type
+    writers           runs the application's serializers in a declared type
     written_form      lets a type read its own JSON if pydantic writes it in another form
     known_keys        finds the keys of JSON that a type drops
     entered           reads JSON that an operator has entered, without rounding its numbers
     differences       reports where and why two values differ
     opaque            the argument that carries the original message of a Celery task
     preview           shortens arguments and results for display
-    serializers       finds the application's serializers: those that change a field, and those that never run
+    serializers       reads a class's fields: their types, and which are excluded or have a serializer
 """

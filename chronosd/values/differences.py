@@ -31,10 +31,10 @@ class Severity(IntEnum):
     """The received value differs only in a minor way, as when an untyped tuple arrives as a list."""
     INTENDED = auto()
     """The decoded value differs from the original because the application's own serializer changes it."""
-    DROPPED = auto()
-    """A field is lost, because the receiver's type lacks it, or a serializer leaves it out."""
     CHANGED = auto()
     """The receiver gets a different value or type."""
+    DROPPED = auto()
+    """A field is lost, because the receiver's type lacks it, or a serializer leaves it out."""
     REPLACED = auto()
     """The receiver gets a default or a masked secret, and could mistake it for the value that was sent."""
     UNSTORABLE = auto()
@@ -181,7 +181,9 @@ def _compare_subclass(sent: Any, arrived: Any, position: _Position, exact_keys: 
     reason = f"{type(sent).__name__} would arrive as {type(arrived).__name__}"
     values, kept = field_values(sent), field_values(arrived)
     if dropped := [name for name in values if name not in kept]:
-        yield Difference(position.path, f"{reason}, without {', '.join(dropped)[:200]}", Severity.DROPPED)
+        advice = f"add {type(sent).__name__} to the declared type, or pass only a {type(arrived).__name__}"
+        reason = f"{reason}, without {', '.join(dropped)[:200]}; {advice}"
+        yield Difference(position.path, reason, Severity.DROPPED)
     else:
         yield Difference(position.path, reason, Severity.HARMLESS)
     inherited = {name: value for name, value in values.items() if name in kept}
@@ -212,7 +214,8 @@ def _compare_fields(
                 found = Difference(child.path, "is excluded, so its default would arrive", Severity.REPLACED)
             elif is_model(arrived) and name not in arrived.model_fields_set:
                 severity = Severity.DROPPED if child.is_serialized else Severity.REPLACED
-                found = Difference(child.path, "is left out, so its default would arrive", severity)
+                reason = "is left out, so its default would arrive; write the field, or leave it unset"
+                found = Difference(child.path, reason, severity)
             elif child.is_serialized and found.severity is Severity.CHANGED:
                 found = found._replace(severity=Severity.INTENDED)
             yield found._replace(severity=Severity.HARMLESS) if name in supplied else found

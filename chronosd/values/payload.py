@@ -36,6 +36,7 @@ from chronosd.values.payload_checks import (
     walk,
 )
 from chronosd.values.payload_size import check_size, too_large
+from chronosd.values.writers import Writer, writer_of
 from chronosd.wording import is_lazy_text, resolved
 
 MAX_RESULT_BYTES = 1024 * 1024
@@ -104,7 +105,12 @@ def canonical(value: Any, raw: bytes) -> bytes:
     try:
         return go_escapes(orjson.dumps(value, None, orjson.OPT_SORT_KEYS | orjson.OPT_PASSTHROUGH_DATACLASS))
     except TypeError:  # not serialised again, because an iterator would be exhausted by now
-        return go_escapes(orjson.dumps(_arranged(value, orjson.loads(raw), sort_keys=True)))
+        return with_sorted_keys(value, raw)
+
+
+def with_sorted_keys(value: Any, raw: bytes) -> bytes:
+    """Returns `canonical` JSON that is made from ``raw``, and so keeps what serializers have written."""
+    return go_escapes(orjson.dumps(_arranged(value, orjson.loads(raw), sort_keys=True)))
 
 
 def canonical_fields(fields: Mapping[str, Any], raw: bytes) -> bytes:
@@ -131,9 +137,21 @@ def stable_part(value: Any, raw: bytes, again: bytes) -> bytes:
 class Encoder:
     """Encodes one value, with pydantic for what orjson does not know: models, sets, decimals, paths ..."""
 
-    __slots__ = ("_all_bytes", "_error", "_max_bytes", "_size", "_written", "has_other_keys", "name", "value")
+    __slots__ = (
+        *("_all_bytes", "_error", "_max_bytes", "_size", "_writer", "_written"),
+        *("has_other_keys", "name", "value"),
+    )
 
-    def __init__(self, value: Any, name: str, max_bytes: int = sys.maxsize, all_bytes: bool = False) -> None:
+    def __init__(
+        self,
+        value: Any,
+        name: str,
+        max_bytes: int = sys.maxsize,
+        all_bytes: bool = False,
+        writer: Writer | None = None,
+    ) -> None:
+        self._writer = writer
+        """Writes the whole value as its declared type, if that type's serializers need it."""
         self._all_bytes = all_bytes
         """Whether bytes are written as base64 even if they are valid text."""
         self.value = value
@@ -171,6 +189,8 @@ class Encoder:
         return ((part, raw) for part, _, raw in self._written.values())
 
     def _dumps(self) -> bytes:
+        if self._writer is not None:  # orjson would write a string or a dict itself
+            return orjson.dumps(object(), lambda _: self._fragment(self.value, self._writer))
         raw = self._dumps_if_keys_are_strings(self.value)
         if raw is None:
             value = _with_resolved_keys(self.value)
@@ -191,16 +211,19 @@ class Encoder:
     def _default(self, part: Any) -> Any:
         if isinstance(part, (dict, list, str, int)):
             return _as_base_class(part)
+        return self._fragment(part, _writer_of_dataclass(part))
+
+    def _fragment(self, part: Any, writer: Writer | None) -> orjson.Fragment:
         if id(part) not in self._written:
             try:
-                self._write(part)
+                self._write(part, writer)
             except Exception as exc:  # the application's serializers may raise anything
                 self._error = part, exc
                 raise
         return orjson.Fragment(self._written[id(part)][2])
 
-    def _write(self, part: Any) -> None:
-        plain = _to_plain(part, self._all_bytes)
+    def _write(self, part: Any, writer: Writer | None) -> None:
+        plain = _to_plain(part, self._all_bytes) if writer is None else writer.write(part, _to_plain)
         check_size(plain, self.name, self._max_bytes, self._size)
         raw = orjson.dumps(plain)
         self._size += len(raw)
@@ -278,6 +301,12 @@ def _as_base_class(value: Any) -> Any:
     if isinstance(value, list):
         return list.copy(value)
     return str.__str__(value) if isinstance(value, str) else int.__int__(value)
+
+
+def _writer_of_dataclass(value: Any) -> Writer | None:
+    """Returns the `Writer` of a plain dataclass whose fields have serializers; None for any other value."""
+    writer = writer_of(type(value)) if hasattr(type(value), "__dataclass_fields__") else None
+    return writer if writer and writer.needs_type else None
 
 
 def _to_plain(value: Any, all_bytes: bool = False) -> Any:

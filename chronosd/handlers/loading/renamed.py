@@ -1,4 +1,4 @@
-"""Warns of settings that stop applying when a function has two kinds, as after it was renamed.
+"""Finds the settings that stop applying when a function has two kinds, as after it was renamed.
 
 chronos.yaml keeps the old kind with an entry ``old: module:function``. The function's timeout and retry
 policy apply to both kinds, but the file's settings for a kind apply only to that kind.
@@ -6,28 +6,42 @@ policy apply to both kinds, but the file's settings for a kind apply only to tha
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from chronosd.config.priority_queues import named_queues
-from chronosd.config.schema import Config
-from chronosd.handlers.kind import Declaration
-from chronosd.handlers.loading.load import Registry
+
+if TYPE_CHECKING:
+    from chronosd.config.schema import Config
+    from chronosd.handlers.handler import Handler
+    from chronosd.handlers.kind import Declaration
+    from chronosd.handlers.schedules import DeclaredSchedule
 
 
-def lapsed_settings(config: Config, registry: Registry) -> Iterator[tuple[str, str]]:
-    """Warns of each setting that names only one of a renamed function's two kinds, the old or the new.
+def lapsed_settings(config: Config, handlers: Mapping[str, Handler]) -> Iterator[tuple[str, str]]:
+    """Yields the path and a problem for each limit or override that names only one of a function's kinds."""
+    for old, declaration in _renamed(handlers):
+        for kind, other in ((old, declaration.kind.name), (declaration.kind.name, old)):
+            yield from _limits(config, kind, other)
+            yield from _overrides(config, kind, other)
 
-    Yields the setting's path in chronos.yaml, and the warning.
-    """
-    for old, handler in registry.handlers.items():
+
+def stale_entries(
+    config: Config, handlers: Mapping[str, Handler], schedules: Sequence[DeclaredSchedule]
+) -> Iterator[tuple[str, str]]:
+    """Yields the path and a warning for each schedule or ``on_dead_letter`` with a function's old kind."""
+    for old, declaration in _renamed(handlers):
+        yield from _daemon_tasks(config, schedules, old, declaration)
+
+
+def _renamed(handlers: Mapping[str, Handler]) -> Iterator[tuple[str, Declaration]]:
+    """Yields each old kind with its function's declaration, if the new kind is served too."""
+    for old, handler in handlers.items():
         declaration = handler.declaration
         if declaration is None or (new := declaration.kind.name) == old:
             continue
-        if new in registry.handlers and registry.handlers[new].declaration is declaration:
-            for kind, other in ((old, new), (new, old)):
-                yield from _limits(config, kind, other)
-                yield from _overrides(config, kind, other)
-            yield from _daemon_tasks(config, registry, old, declaration)
+        if new in handlers and handlers[new].declaration is declaration:
+            yield old, declaration
 
 
 def _limits(config: Config, kind: str, other: str) -> Iterator[tuple[str, str]]:
@@ -49,15 +63,11 @@ def _overridden(config: Config, kind: str) -> set[str]:
 
 
 def _daemon_tasks(
-    config: Config, registry: Registry, old: str, declaration: Declaration
+    config: Config, schedules: Sequence[DeclaredSchedule], old: str, declaration: Declaration
 ) -> Iterator[tuple[str, str]]:
-    """Warns of each schedule or ``on_dead_letter`` that still uses a renamed function's ``old`` kind.
-
-    Yields the setting's path in chronos.yaml, and the warning.
-    """
     # The function's declared options and its schedules in code are found only under the new kind.
     new = declaration.kind.name
-    in_code = [schedule.name for schedule in registry.schedules if schedule.config.kind == new]
+    in_code = [schedule.name for schedule in schedules if schedule.config.kind == new]
     options = sorted(name for name in declaration.kind.options if not name.startswith(("queue", "debounce")))
     for path, kind, _ in config.enqueued:
         effects = [f"does not get the declared {', '.join(options)}"] if options else []

@@ -1,0 +1,184 @@
+"""Runs the application's serializers in a declared type, which may encrypt a value.
+
+A pydantic model carries its own serializers. Those of an annotation, a TypedDict or a plain dataclass run
+only if the value is written as its type. They are found in the type's core schema.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import cached_property, lru_cache
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import orjson
+
+from chronosd.errors import InvalidTask
+from chronosd.values.plain_types import plain_type, supported_type
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
+
+_DATA = ("default", "expected", "members", "metadata", "config", "definitions", "serialization")
+"""The keys of a core schema under which no part of the type is found."""
+_SAMPLES = ("1234", b"1234", 1234, {"sample": "1234"})
+
+
+class _Serializer(NamedTuple):
+    place: str
+    """The field or class that has the serializer, such as ``Account.iban``; empty outside a class."""
+    is_in_model: bool
+    schema: Mapping[str, Any]
+
+
+class Writer:
+    """Converts values of one type to JSON values, with the application's serializers."""
+
+    def __init__(self, adapter: TypeAdapter[Any]) -> None:
+        self._adapter = adapter
+        self._found = list(_serializers(adapter.core_schema, "", False, {}, set()))
+        self.places = list(dict.fromkeys(found.place for found in self._found))
+        """Where the serializers are, such as ``Account.iban``; an empty string means outside a class."""
+        self.needs_type = not all(found.is_in_model for found in self._found)
+        """Whether a serializer is outside the type's models, so that no value carries it."""
+
+    @cached_property
+    def encrypted(self) -> list[str]:
+        """The `places` whose serializer gives a different result each time that it gets one sample."""
+        return [found.place for found in self._found if any(_varies(found.schema, x) for x in _SAMPLES)]
+
+    def write(self, value: Any, unserialized: Callable[[Any], Any]) -> Any:
+        """Returns the JSON values for ``value``. Raises whatever serializers and validators raise.
+
+        pydantic would skip the serializers for a value of another class, such as a dict for a dataclass. So
+        such a value is first converted to the type, from the JSON values that ``unserialized`` returns.
+        """
+        from pydantic import ValidationError
+
+        with suppress(ValueError):
+            return self._dump(value)
+        # Not pydantic's own messages, which quote the value.
+        try:
+            return self._dump(self._adapter.validate_json(orjson.dumps(unserialized(value))))
+        except ValidationError as error:
+            raise ValueError(error.errors(include_input=False)[0]["msg"]) from None
+        except ValueError as error:
+            cause = error.__cause__
+            raise ValueError(
+                f"a serializer {f'raised {type(cause).__name__}' if cause else 'failed'}"
+            ) from None
+
+    @cached_property
+    def _dump(self) -> Callable[[Any], Any]:
+        from pydantic_core import SchemaSerializer
+
+        serializer = SchemaSerializer(_with_binary(self._adapter.core_schema))
+        # With less than "error", a union whose serializer has raised would be written as plain text.
+        return lambda value: serializer.to_python(value, mode="json", by_alias=True, warnings="error")
+
+
+def writer_of(hint: Any) -> Writer | None:
+    """Returns the `Writer` of a type; None if it has no serializer of the application."""
+    try:
+        return _writer(hint)
+    except TypeError:  # a type that cannot be hashed
+        return _writer.__wrapped__(hint)
+
+
+def writers_of(hints: Mapping[str, Any]) -> dict[str, Writer]:
+    """Returns the `Writer` of each of these types that has one, under the same key."""
+    return {name: writer for name, hint in hints.items() if (writer := writer_of(hint))}
+
+
+def check_comparable(options: Mapping[str, Any], writers: Mapping[str, Writer]) -> None:
+    """Raises InvalidTask if ``unique`` or ``debounce`` would compare encrypted arguments, which never match.
+
+    ``writers`` has the `Writer` of each argument whose type has serializers, keyed by the argument's name.
+    """
+    key = options.get("debounce_key")
+    if options.get("unique"):
+        option, remedy = "unique", "remove it, and give equal calls the same task_id"
+    elif options.get("debounce") and (key is None or key is False):
+        option, remedy = "debounce", "add a debounce_key that is computed from other arguments"
+    else:
+        return
+    for name, writer in writers.items():
+        for place in writer.encrypted:
+            problem = f"the serializer of {place or name} gives a new result each time, as encryption does"
+            raise InvalidTask(f"{option}: no two calls would be equal, because {problem}; {remedy}")
+
+
+@lru_cache(maxsize=4096)
+def _writer(hint: Any) -> Writer | None:
+    if plain_type(hint):
+        return None
+    from pydantic import TypeAdapter
+
+    try:
+        adapter: TypeAdapter[Any] = TypeAdapter(supported_type(hint))
+        adapter.rebuild(raise_errors=True)
+    except Exception:  # hooks of a model may raise anything; no receiver reads a value as such a type
+        return None
+    writer = Writer(adapter)
+    return writer if writer.places else None
+
+
+def _serializers(
+    schema: Any, place: str, is_in_model: bool, references: dict[str, Any], seen: set[tuple[str, bool]]
+) -> Iterator[_Serializer]:
+    """Yields the application's serializers in a core schema, or in a list or dict of schemas."""
+    children = [(place, child) for child in schema] if isinstance(schema, list | tuple) else []
+    if isinstance(schema, dict) and not isinstance(schema.get("type"), str):  # fields or choices by name
+        children = [(place, child) for child in schema.values()]
+    elif isinstance(schema, dict):
+        references |= {definition["ref"]: definition for definition in schema.get("definitions", ())}
+        if (reference := schema.get("schema_ref")) in references and (reference, is_in_model) not in seen:
+            seen.add((reference, is_in_model))
+            children.append((place, references[reference]))
+        if schema["type"] in ("model", "dataclass", "typed-dict") and "cls" in schema:
+            place = schema["cls"].__name__
+            is_in_model = is_in_model or hasattr(schema["cls"], "__pydantic_fields__")
+        own = schema.get("serialization", {})
+        function = getattr(own.get("function"), "func", own.get("function"))  # of a partial
+        if function and not str(getattr(function, "__module__", "")).startswith("pydantic."):
+            yield _Serializer(place, is_in_model, own)
+        children += _children(schema, place)
+        children.append((place, own.get("schema")))  # where a PlainValidator keeps the type that it replaces
+    for child_place, child in children:
+        yield from _serializers(child, child_place, is_in_model, references, seen)
+
+
+def _children(schema: Mapping[str, Any], place: str) -> Iterator[tuple[str, Any]]:
+    fields = schema.get("fields", ())
+    named = fields.items() if isinstance(fields, dict) else [(field.get("name"), field) for field in fields]
+    yield from ((f"{place}.{name}" if place else "", field) for name, field in named)
+    yield from ((place, child) for key, child in schema.items() if key != "fields" and key not in _DATA)
+
+
+def _varies(schema: Mapping[str, Any], sample: Any) -> bool:
+    """Whether a serializer's function writes a sample in two different forms. False if it rejects it."""
+    arguments = [None, sample] if schema.get("is_field_serializer") else [sample]
+    arguments += [lambda value: value] if schema["type"] == "function-wrap" else []
+    arguments += [None] if schema.get("info_arg") else []
+    try:
+        return len({orjson.dumps(schema["function"](*arguments), bytes.hex) for _ in range(2)}) > 1
+    except Exception:  # the application's code
+        return False
+
+
+def _with_binary(schema: Any) -> Any:
+    """Copies a core schema, and lets it write bytes that are not UTF-8: see :mod:`chronosd.values.binary`."""
+    from chronosd.values.binary import to_jsonable
+
+    if type(schema) in (list, tuple):
+        return type(schema)(map(_with_binary, schema))
+    if type(schema) is not dict:
+        return schema
+    copy = {key: _with_binary(child) for key, child in schema.items()}
+    if copy.get("type") == "bytes" and "serialization" not in copy:
+
+        def write(value: Any, as_text: Callable[[Any], Any]) -> Any:
+            return to_jsonable(value, as_text) if isinstance(value, bytes) else as_text(value)
+
+        copy["serialization"] = {"type": "function-wrap", "function": write}
+    return copy
