@@ -39,6 +39,13 @@ def enqueue_from_outbox(
     return call("enqueue_from_outbox", (queue.stream, *queue.sets), args, replies_of)
 
 
+def find_conflict(queue: QueueKeys, task: NewTask) -> Command[EnqueueReply]:
+    """Reads whether enqueueing a task would be rejected: the lock's holder, ``conflict``, or empty if not."""
+    flow = task.flow.encode() if task.flow else b"{}"
+    args = [queue.task_prefix, task.id, "1" if task.is_custom else "", task.lock, flow]
+    return call("find_conflict", (queue.stream, *queue.sets), args, lambda reply: replies_of(reply)[0])
+
+
 def shorten_receipts(queue: QueueKeys, receipts: Iterable[str]) -> list[Command[Any]]:
     """Returns commands that shorten the TTL of receipts whose rows were deleted from the outbox table."""
     return [redis_command("PEXPIRE", queue.receipt(receipt), LAST_RECEIPT_S * 1000) for receipt in receipts]

@@ -6,10 +6,10 @@ are for configurations without that key.) With this package in INSTALLED_APPS, a
 
     with transaction.atomic():
         user = User.objects.create(...)
-        welcome.using(transaction="default").enqueue(user.pk)
+        welcome.enqueue(user.pk)
 
-Without ``transaction``, the task may start before the row is visible, and even if the transaction is rolled
-back. To enqueue a kind with an explicit client after the commit, use `enqueue_on_commit`. The modules::
+The task is enqueued when the transaction commits, and not if it is rolled back.
+To enqueue a kind with an explicit client after the commit, use `enqueue_on_commit`. The modules::
 
     project          sets Django up for the daemon, as a `chronosd.framework.Framework`
     discovery        finds the project's chronos.yaml, and the modules with tasks
@@ -25,7 +25,8 @@ back. To enqueue a kind with an explicit client after the commit, use `enqueue_o
     results          builds Django's ``TaskResult`` from a task in Redis
     values           converts the arguments and results of Django's tasks
 
-    on_commit        enqueues a task after a transaction's commit
+    joining          makes a function's ``enqueue`` wait for the open transaction
+    on_commit        enqueues a task through the outbox of a named database
     outbox           finds and checks the outbox table in the project's databases
     apps             the Django app, which adds the outbox table
     models           the outbox table as a model

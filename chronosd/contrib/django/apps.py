@@ -1,4 +1,4 @@
-"""The Django app, for INSTALLED_APPS: with it, `enqueue_on_commit` uses an outbox."""
+"""The Django app, for INSTALLED_APPS: with it, tasks in a transaction go through an outbox."""
 
 from __future__ import annotations
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Iterable, Iterator
 from functools import partial
-from typing import Any
+from time import monotonic, time
+from typing import Any, Final
 
 from django.apps import apps
 from django.core.checks import Warning
@@ -13,11 +15,49 @@ from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
 from chronosd.client.outbox.relay import Connect, NoOutbox
 from chronosd.client.outbox.table import TABLE
+from chronosd.config.durations import span
+
+_log = logging.getLogger("chronosd.client")
+
+_OVERDUE_S: Final = 600.0
+"""The age of an outbox row at which the application concludes that no relay is running."""
+
+_with_table: set[str] = set()
+_next_check_at: dict[str, float] = {}
 
 
 def has_app() -> bool:
     """Whether ``chronosd.contrib.django``, the app with the outbox table, is in INSTALLED_APPS."""
     return bool(apps.is_installed("chronosd.contrib.django"))
+
+
+def has_table(alias: str) -> bool:
+    """Whether the project has the app, and this database has the outbox table."""
+    if not has_app():
+        return False
+    if alias not in _with_table and TABLE in connections[alias].introspection.table_names():
+        _with_table.add(alias)
+    return alias in _with_table
+
+
+def is_relayed(alias: str) -> bool:
+    """Whether this database has an outbox table that a daemon with the key ``django`` reads."""
+    return has_app() and alias in _aliases() and has_table(alias)
+
+
+def warn_if_overdue(alias: str) -> None:
+    """Logs a warning if no relay deletes the outbox's rows. It checks at most once in `_OVERDUE_S`."""
+    if monotonic() < _next_check_at.get(alias, 0.0):
+        return
+    _next_check_at[alias] = monotonic() + _OVERDUE_S
+    rows = apps.get_model("chronosd", "OutboxTask").objects.using(alias).filter(error=None)
+    oldest_at = rows.values_list("created_at", flat=True).first()
+    if oldest_at is not None and (age_s := time() - oldest_at) > _OVERDUE_S:
+        _log.warning(
+            "no daemon has relayed the table %s of the database %r for %s, so its rows accumulate and unsent"
+            " tasks do not run; run a daemon that has the key `django` in its chronos.yaml",
+            *(TABLE, alias, span(round(age_s))),
+        )
 
 
 def databases() -> dict[str, Connect]:
@@ -52,25 +92,18 @@ def check_tables(
     It skips a database that does not answer, and does nothing during ``manage.py migrate``.
     """
     # This is not registered as a database check, because `manage.py check` skips those without `--database`.
-    # It must run, because a missing table in the default database fails every transaction that enqueues a
-    # task.
     if sys.argv[1:2] == ["migrate"]:
         return []  # it is about to create the table
     return [
         Warning(
-            f"The database {alias!r} has no table {TABLE}, so {_effect_of_missing_table(alias)}.",
+            f"The database {alias!r} has no table {TABLE}, so a crash after a commit can lose a task,"
+            f" and transaction={alias!r} and enqueue_on_commit are rejected.",
             hint=f"Run manage.py migrate{'' if alias == DEFAULT_DB_ALIAS else f' --database {alias}'}",
             id="chronosd.W001",
         )
         for alias in (_aliases() if databases is None else databases)
         if _lacks_table(alias)
     ]
-
-
-def _effect_of_missing_table(alias: str) -> str:
-    if alias == DEFAULT_DB_ALIAS:
-        return "enqueue_on_commit will fail"
-    return "a crash after a commit can lose a task of enqueue_on_commit"
 
 
 def _lacks_table(alias: str) -> bool:

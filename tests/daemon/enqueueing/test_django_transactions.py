@@ -1,38 +1,372 @@
-"""``using(transaction=alias)`` in a Django project."""
+"""Tasks that are enqueued inside Django's ``atomic``. Each program runs in a project with two databases."""
+
+import textwrap
+
+import pytest
 
 from chronosd import Inspector
 from tests.support.apps.django_outbox import python as python
+from tests.support.processes import OF_THE_SESSION
+from tests.support.servers.databases import database
 
-PROGRAM = """
-import sys
+PRELUDE = """
+import logging, sys
 import django; django.setup()
 from asgiref.sync import async_to_sync
-from django.core.management import call_command
-from django.db import transaction
-from chronosd import Client, Inspector, connect, handler, headers
+from django.db import DatabaseError, connection, connections, transaction
+from django.db.transaction import atomic
+from unittest import TestCase
+from chronosd import *
+from chronosd import headers
+from chronosd.client.outbox.table import DDL
+
+raises = TestCase().assertRaisesRegex
+logged = []
+logging.getLogger("chronosd.client").addFilter(lambda record: logged.append(record.getMessage()))
+client = Client(sys.argv[1], namespace=sys.argv[2], timeout=60)
+inspector = Inspector.sharing(client)
+connect(client)
+DOWN = "redis://127.0.0.1:1"
 
 @handler("ship")
-def ship(name: str): ...
+def ship(name): ...
 
-call_command("migrate", "chronosd", verbosity=0)
-client = Client(sys.argv[1], namespace=sys.argv[2], timeout=60)
-connect(client)
-for alias in ("default", "archive"):  # the second has no outbox
-    bound = ship.using(transaction=alias, queue=alias)
-    with transaction.atomic(alias), headers.use({"tenant": alias}):
-        bound.enqueue("sync")
-        with transaction.atomic(alias):
-            bound.enqueue("rolled back")
-            transaction.set_rollback(True, alias)
-        async_to_sync(bound.aenqueue)("async")
-        assert Inspector.sharing(client).queue_stats(alias).pending == 0
+def sent(state="pending"):
+    tasks = inspector.list_tasks("default", state).tasks
+    return [inspector.show_task("default", task.id).args["name"] for task in tasks]
+
+def sql(statement, alias="default"):
+    with connections[alias].cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.description and cursor.fetchall()
+
+def rows(alias="default"):
+    return len(sql("SELECT seq FROM chronosd_outbox", alias))
+
+for alias in connections:
+    sql("DROP TABLE IF EXISTS chronosd_outbox", alias)
+for alias in sys.argv[3].split():
+    sql(DDL[connections[alias].vendor], alias)
+inspector.queue_stats("default")
 """
 
 
-def test_the_commit_sends_tasks_with_the_headers_of_their_calls(python, client, redis_url, namespace):
-    python("-c", PROGRAM, redis_url, namespace)
+@pytest.fixture(scope="module")
+def postgresql():
+    with database("postgresql") as server:
+        OF_THE_SESSION.add(server.pid)
+        yield (
+            'DATABASES["default"] = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres",'
+            f' "USER": "shop", "HOST": {server.folder!r}}}'
+        )
+        OF_THE_SESSION.discard(server.pid)
+
+
+@pytest.fixture
+def vendor():
+    return "sqlite"
+
+
+on_postgresql = pytest.param("postgresql", marks=pytest.mark.databases)
+on_both = pytest.mark.parametrize("vendor", ["sqlite", on_postgresql])
+
+
+@pytest.fixture
+def run(request, python, vendor, redis_url, namespace, tmp_path):
+    """Runs a program with further settings. The databases in ``outboxes`` have the outbox table."""
+
+    def run(program, settings="", outboxes="default"):
+        server = request.getfixturevalue(vendor) if vendor == "postgresql" else ""
+        with (tmp_path / "settings.py").open("a") as file:
+            print(server, textwrap.dedent(settings), sep="\n", file=file)
+        return python("-c", PRELUDE + textwrap.dedent(program), redis_url, namespace, outboxes)
+
+    return run
+
+
+NO_APP = 'INSTALLED_APPS.remove("chronosd.contrib.django")'
+ROUTER = """
+class Router:
+    def allow_migrate(self, db, app_label, **hints):
+        return app_label != "chronosd"
+
+DATABASE_ROUTERS = [Router()]
+"""
+
+COMMIT_AND_ROLLBACK = """
+ship.enqueue("before")
+with atomic():
+    names = ["first"]
+    task = ship.enqueue(names)
+    names[0] = "changed"
+    with raises(KeyError, ""), atomic():
+        ship.enqueue("savepoint")
+        raise KeyError
+    ship.using(transaction=False).enqueue("at once")
+    with raises(TaskNotFound, "open transaction commits.*transaction=False"):
+        task.result()
+    assert sent() == ["before", "at once"]
+with raises(KeyError, ""), atomic():
+    ship.enqueue("rolled back")
+    raise KeyError
+assert sent() == ["before", "at once", ["first"]]
+assert task.status().state is State.PENDING
+(warning,) = logged
+assert "kind ship was not sent" in warning and "transaction=False" in warning
+"""
+
+
+@on_both
+def test_a_task_takes_effect_at_the_commit_through_the_outbox(run):
+    run(COMMIT_AND_ROLLBACK + "assert rows() == 1")
+
+
+@pytest.mark.parametrize(
+    ("settings", "outboxes"),
+    [(NO_APP, ""), ("", ""), (ROUTER, "default")],
+    ids=["without the app", "before the migration", "with a table that no daemon reads"],
+)
+def test_a_task_takes_effect_at_the_commit_without_an_outbox(run, settings, outboxes):
+    run(COMMIT_AND_ROLLBACK + "assert rows() == 0" * bool(outboxes), settings, outboxes)
+
+
+@on_both
+def test_a_request_with_two_databases_sends_its_task_after_both_commits(run):
+    run(
+        """
+        from django.http import HttpResponse
+        from django.test import Client as Browser
+        from django.urls import path
+
+        def view(request, name):
+            ship.enqueue(name)
+            assert name not in sent()
+            if name in connections:
+                transaction.set_rollback(True, name)
+            return HttpResponse(1 / (name != "error"))
+
+        urlpatterns = [path("<name>", view)]
+        browser = Browser(raise_request_exception=False)
+        names = ("ok", "error", "default", "archive")
+        assert [browser.get(f"/{name}").status_code for name in names] == [200, 500, 200, 200]
+        assert sent() == ["ok"]
+        """,
+        """
+        ROOT_URLCONF, ALLOWED_HOSTS = "__main__", ["*"]
+        for options in DATABASES.values():
+            options["ATOMIC_REQUESTS"] = True
+        """,
+    )
+
+
+def test_a_transaction_is_seen_on_a_connection_that_opens_later_and_only_in_its_thread(run):
+    run("""
+        from concurrent.futures import ThreadPoolExecutor
+
+        def in_new_thread():
+            ship.enqueue("other thread")
+            with atomic("archive"):
+                ship.enqueue("rolled back")
+                transaction.set_rollback(True, "archive")
+            connections.close_all()
+
+        with atomic(), ThreadPoolExecutor() as threads:
+            threads.submit(in_new_thread).result()
+            assert sent() == ["other thread"]
+    """)
+
+
+CREDITS = """
+sql("DROP TABLE IF EXISTS charges"); sql("CREATE TABLE charges (n int)")
+
+def buy(*names, **options):
+    with atomic():
+        for name in names:
+            sql("INSERT INTO charges VALUES (1)")
+            ship.using(**options).enqueue(name)
+
+for error, a, b, options in [
+    (DuplicateTask, "a", "a", {"unique": "1h"}),
+    (DuplicateTask, {"x": 1, "y": 2}, {"y": 2, "x": 1.0}, {"unique": "1h"}),
+    (TaskIdConflict, "c", "d", {"task_id": "one"}),
+]:
+    with raises(error, ""):
+        buy(a, b, **options)
+    buy(a, **options)  # the rollback has freed the lock or id
+    with raises(error, ""):
+        buy(b, **options)
+assert len(sent()) == len(sql("SELECT n FROM charges")) == 3
+"""
+
+
+@on_both
+def test_a_duplicate_raises_at_the_call_so_that_its_charge_is_rolled_back(run):
+    run(CREDITS)
+
+
+def test_a_duplicate_raises_at_the_call_without_an_outbox(run):
+    run(CREDITS, outboxes="")
+
+
+def test_a_lock_that_has_outlived_its_task_rejects_nothing(run):
+    run("""
+        from chronosd.broker.commands import redis_command
+
+        unique = ship.using(unique="1h")
+        task = unique.enqueue("a")
+        key = client.core.namespace.queue("default").task_prefix + task.id
+        client.core.dispatcher.runner.run(redis_command("HSET", key, "state", int(State.COMPLETED)))
+        with atomic():
+            unique.enqueue("a")
+        assert not logged
+    """)
+
+
+@pytest.mark.parametrize("outboxes", ["default", ""])
+def test_a_race_at_the_commit_is_logged(run, outboxes):
+    program = """
+        with atomic():
+            ship.using(unique="1h").enqueue("a")
+            ship.using(unique="1h", transaction=False).enqueue("a")
+        assert sent() == ["a"]
+        assert "was not enqueued" in logged[0]
+    """
+    run(program, outboxes=outboxes)
+
+
+def test_a_debounce_key_is_accepted_although_the_outbox_rejects_it(run):
+    run("""
+        with atomic():
+            for name in "ab":
+                ship.using(debounce="1h", debounce_key="doc").enqueue(name)
+            assert sent("scheduled") == []
+        assert (sent("scheduled"), rows()) == (["b"], 0)
+    """)
+
+
+def test_during_an_outage_only_a_task_that_the_relay_can_send_is_accepted(run):
+    run("""
+        connect(Client(DOWN))
+        with atomic():
+            ship.using(unique="1h").enqueue("relayed")
+        with raises(BrokerUnavailable, "was not enqueued"), atomic():
+            ship.using(key="account").enqueue("would be overtaken")
+        with atomic("archive"), raises(BrokerUnavailable, "was not enqueued"):
+            ship.enqueue("would be lost")
+        assert rows() == 1
+    """)
+
+
+@on_both
+def test_a_broken_transaction_sends_at_once(run):
+    run("""
+        with atomic():
+            transaction.set_rollback(True)
+            ship.enqueue("marked")
+        with atomic():
+            with raises(DatabaseError, ""):
+                sql("SELECT * FROM missing")
+            ship.enqueue("failed")  # only PostgreSQL has aborted the transaction
+        assert sent() == ["marked", "failed"]
+    """)
+
+
+@pytest.mark.parametrize("vendor", [on_postgresql])
+def test_the_error_of_a_read_only_transaction_has_advice_that_works(run):
+    run("""
+        with raises(DatabaseError, "read-only") as caught, atomic():
+            sql("SET TRANSACTION READ ONLY")
+            ship.using(transaction=False).enqueue("at once")
+            ship.enqueue("joined")
+        assert "transaction=False" in caught.exception.__notes__[0]
+        assert sent() == ["at once"]
+    """)
+
+
+def test_a_test_case_and_a_manual_transaction_send_at_once_because_their_callbacks_may_never_run(run):
+    run("""
+        import django.test
+
+        atomics = django.test.TestCase._enter_atomics()
+        ship.enqueue("test")
+        with atomic():
+            ship.enqueue("view")
+        django.test.TestCase._rollback_atomics(atomics)
+        transaction.set_autocommit(False)
+        with atomic():
+            ship.enqueue("manual")
+        assert sent() == ["test", "view", "manual"]
+    """)
+
+
+def test_clients_workflows_and_aenqueue_do_not_join(run):
+    run("""
+        with atomic():
+            client.enqueue(ship.bind("client"))
+            client.enqueue_chain(Chain().then(ship.bind("chain")))
+            async_to_sync(ship.aenqueue)("async")
+            async_to_sync(ship.using(transaction=False).aenqueue)("explicit")
+            assert sent() == ["client", "chain", "async", "explicit"]
+    """)
+
+
+def test_rows_that_no_daemon_relays_are_reported_once(run):
+    run("""
+        sql("INSERT INTO chronosd_outbox VALUES (1, 0, '', '', '', '', NULL)")  # written in 1970
+        for name in "ab":
+            with atomic():
+                ship.enqueue(name)
+        (warning,) = logged
+        assert warning.startswith("no daemon has relayed the table chronosd_outbox")
+    """)
+
+
+def test_an_alias_sends_tasks_at_the_commit_with_the_headers_of_their_calls(run, client):
+    program = """
+        for alias in ("default", "archive"):
+            bound = ship.using(transaction=alias, queue=alias)
+            with atomic(alias), headers.use({"tenant": alias}):
+                bound.enqueue("sync")
+                with atomic(alias):
+                    bound.enqueue("rolled back")
+                    transaction.set_rollback(True, alias)
+                async_to_sync(bound.aenqueue)("async")
+                assert inspector.queue_stats(alias).pending == 0
+    """
+    run(program, outboxes="default archive")
     inspector = Inspector.sharing(client)
     for alias in ("default", "archive"):
         tasks = [inspector.show_task(alias, one.id) for one in inspector.list_tasks(alias, "pending").tasks]
         assert [one.args["name"] for one in tasks] == ["sync", "async"]
         assert [one.headers for one in tasks] == [{"tenant": alias}] * 2
+
+
+def test_an_explicit_call_rejects_a_database_without_the_table_until_it_is_migrated(run):
+    run("""
+        from django.core.management import call_command
+        from chronosd.contrib.django import enqueue_on_commit
+
+        advice = "'archive' has no table.*migrate --database archive"
+        with atomic(), atomic("archive"):
+            with raises(InvalidTask, advice):
+                ship.using(transaction="archive").enqueue("a")
+            with raises(InvalidTask, advice):
+                enqueue_on_commit(client, "ship", {"name": "a"})
+        call_command("migrate", "chronosd", database="archive", verbosity=0)
+        with atomic("archive"):
+            ship.using(transaction="archive").enqueue("b")
+        assert (sent(), rows("archive")) == (["b"], 1)
+    """)
+
+
+def test_enqueue_on_commit_copies_its_arguments_at_the_call(run):
+    program = """
+        from chronosd.contrib.django import enqueue_on_commit
+
+        args = {}
+        with atomic(), atomic("archive"):
+            for args["name"] in (1, 2, 3):
+                enqueue_on_commit(client, "mail", args)
+        assert (sent(), rows(), rows("archive")) == ([1, 2, 3], 3, 0)
+    """
+    run(program, outboxes="default archive")

@@ -34,8 +34,8 @@ for using in ("default", "archive"):
 def test_the_check_names_the_effect_of_a_missing_table_in_each_database(python: Callable[..., str]) -> None:
     python("-m", "django", "migrate", "-v0", "contenttypes", "--database", "archive")
     warnings = python("-m", "django", "check")
-    assert "'default' has no table chronosd_outbox, so enqueue_on_commit will fail" in warnings
-    assert "'archive' has no table chronosd_outbox, so a crash after a commit can lose" in warnings
+    for alias in ("default", "archive"):
+        assert f"'{alias}' has no table chronosd_outbox, so a crash after a commit can lose" in warnings
 
 
 ROUTER = """
@@ -101,6 +101,7 @@ with transaction.atomic():
 
 def test_a_name_gets_the_published_options(python, runner, redis, redis_url, ns) -> None:
     runner.run(Publication(ns, ["ledger"], {"pay": PublishedKind({"queue": "ledger"})}).store())
-    python("-m", "django", "migrate", "-v0")
+    for alias in ("default", "archive"):
+        python("-m", "django", "migrate", "-v0", "chronosd", "--database", alias)
     assert python("-c", PAY, redis_url, ns.prefix).split() == ["ledger"] * 2
     assert redis.xlen(ns.queue("ledger").stream) == 2

@@ -115,26 +115,37 @@ def test_scripts_and_files_outside_the_apps_are_named_but_not_imported(check, tm
     assert "billing/tasks.py are not loaded: the file is not part of an app in INSTALLED_APPS" in billing
 
 
-def test_a_mistake_in_a_module_that_the_project_can_start_without_is_a_warning(check):
+def test_a_mistake_in_any_module_with_tasks_is_a_problem(check):
     report = check(
         {
             "shop/a_broken.py": JOB + "import nothing",
             "shop/b_invalid.py": JOB + "def (",
             "shop/tasks/__init__.py": "from chronosd import handler\n@handler('ordinary')\ndef first(): ...",
             "shop/c_copy.py": JOB.replace("@task", "@task('ordinary')"),
-            "shop/d_schedule.py": JOB.replace("job()", "job(text)")
-            + "job.schedule('big', every='1h', args={'text': 'x' * 2000})",
-        },
-        config="max_payload: 1KB",
+        }
     )
-    assert kinds(report) == {"shop.d_schedule.job"}
-    broken, invalid, hidden, copy, schedule = warnings(report)
-    assert "a_broken.py are not loaded: importing shop.a_broken failed: No module named 'nothing'" in broken
-    assert "b_invalid.py are not loaded: importing shop.b_invalid failed: SyntaxError" in invalid
+    broken, invalid, copy = (problem["message"] for problem in report["problems"])
+    assert broken.startswith("importing shop.a_broken failed: No module named 'nothing'")
+    assert broken.endswith("add shop.a_broken to CHRONOSD_IGNORE_MODULES")
+    assert invalid.startswith("importing shop.b_invalid failed: SyntaxError")
+    assert copy.startswith("kind 'ordinary' has two handlers")
+
+
+def test_an_invalid_schedule_in_any_module_is_a_problem(check):
+    job = JOB.replace("job()", "job(text)") + "job.schedule('big', every='1h', args={'text': 'x' * 2000})"
+    (problem,) = check({"shop/jobs.py": job}, config="max_payload: 1KB")["problems"]
+    assert problem["message"].startswith("shop.jobs:job: schedule big: ")
+
+
+def test_an_ignored_module_may_fail_to_import(check):
+    report = check({"shop/jobs.py": JOB + "import nothing"}, "CHRONOSD_IGNORE_MODULES = ['shop.jobs']")
+    assert (kinds(report), warnings(report)) == (set(), [])
+
+
+def test_a_file_that_a_package_hides_is_a_warning(check):
+    (hidden,) = warnings(check({"shop/tasks/__init__.py": JOB}))
     assert "shop/tasks.py are not loaded: " in hidden
     assert hidden.endswith("shop/tasks/__init__.py has the same module name; rename one of them")
-    assert copy.startswith("shop.c_copy:job is not loaded: kind 'ordinary' has two handlers")
-    assert schedule.startswith("shop.d_schedule:job: schedule big: ")
 
 
 LIBRARY = "env/site-packages/health"
@@ -195,7 +206,7 @@ def test_a_file_that_is_imported_under_another_name_is_not_imported_again(check)
 
 
 def test_a_project_without_a_loaded_task_is_told_which_files_were_left_out(check):
-    report = check({"shop/tasks.py": "", "shop/jobs.py": JOB + "import nothing"})
+    report = check({"shop/tasks.py": "", "shop/jobs.py": JOB + "print()"})
     no_tasks, why = (problem["message"] for problem in report["problems"])
     assert no_tasks.startswith("no tasks")
     assert "shop/jobs.py are not loaded" in why

@@ -24,7 +24,9 @@ from chronosd import (
     Kind,
     State,
 )
+from chronosd.broker.admin.kinds import Publication, PublishedKind
 from chronosd.broker.embedded.server import EmbeddedServer
+from chronosd.client.catalog import Catalog
 from chronosd.client.outbox.relay import Relay
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
@@ -508,3 +510,29 @@ def test_a_new_relay_sends_the_rows_that_an_old_one_has_refused_for_an_unknown_o
         )
     database.relay.run_once()
     assert (ids(inspector), database.rows("error")) == ([keyed.id], ["task id in use"])
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ({}, ("payments", 0, 3600, 1)),
+        ({"queue": "q", "max_retry": 3, "retention": 0, "unique": False}, ("q", 3, 0, 2)),
+    ],
+)
+def test_the_relay_applies_the_declared_options_that_an_outage_has_hidden(
+    database: Database, inspector: Inspector, ns: Any, given: dict[str, Any], expected: Any
+) -> None:
+    declared = PublishedKind({"queue": "payments", "max_retry": 0, "retention": 3600, "unique": 3600})
+    database.client.core.dispatcher.runner.run(Publication(ns, ["payments"], {"charge": declared}).store())
+    with Client("redis://127.0.0.1:1", namespace=ns.prefix) as down, database.connection as connection:
+        tasks = [Outbox(down).add(connection, "charge", {"order": 1}, **given) for _ in range(2)]
+    database.outbox.send(tasks)  # Redis is back, but these drafts lack the options
+    database.relay.run_once()
+    stored = inspector.show_task(expected[0], tasks[0].id).message
+    assert (stored.queue, stored.max_retry, stored.retention, len(ids(inspector, stored.queue))) == expected
+    assert (ids(inspector, "default"), database.rows()) == ([], [])
+
+
+def test_the_first_read_of_declarations_within_a_transaction_is_brief(ns: Any) -> None:
+    attempt = next(Catalog(ns, 1024, True).read(60, for_outbox=True))
+    assert attempt.timeout_s <= 0.5

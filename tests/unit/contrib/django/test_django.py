@@ -6,6 +6,7 @@ import asyncio
 import sqlite3
 import unittest
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +16,12 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from chronosd import BrokerUnavailable, Client, Task, TaskIdConflict, trace
+import chronosd
+from chronosd import Client, Task, trace
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.django import close_connections, close_connections_async, enqueue_on_commit, setup
 from chronosd.errors import InvalidTask
-from chronosd.testing import RecordingClient, Sleeping, Succeeded, run, run_async
+from chronosd.testing import RecordingClient, Rejected, Sleeping, Succeeded, run, run_async
 from tests.support.manual.documents import blocks, execute
 
 
@@ -54,24 +56,46 @@ def test_a_task_is_enqueued_when_the_transaction_has_committed() -> None:
     assert (task.kind, task.args, task.queue) == ("email:welcome", {"user_id": 1}, "mail")
 
 
-@pytest.mark.parametrize("place", ["inside", "after", "in a test case"])
-def test_a_wait_inside_a_transaction_is_reported_once(place: str, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    "call", [lambda task: task.step("save", pytest.fail), lambda task: task.sleep("nap", 60)]
+)
+def test_a_step_or_wait_inside_a_transaction_is_rejected_before_it_begins(call: Any) -> None:
     from django.db import transaction
-    from django.test import TestCase
 
     def handler(task: Task[Any]) -> None:
         with transaction.atomic():
-            if place == "inside":
-                task.sleep("nap", 60)
+            call(task)
+
+    outcome = run(handler)
+    assert isinstance(outcome, Rejected)
+    assert "is inside transaction.atomic" in outcome.error
+
+
+@pytest.mark.parametrize("is_in_view", [False, True])
+def test_a_transaction_within_a_step_or_around_an_inline_handler_is_allowed(is_in_view: bool) -> None:
+    from django.db import transaction
+
+    def handler(task: Task[Any]) -> None:
+        task.step("save", transaction.atomic(lambda: None))
         task.sleep("nap", 60)
 
-    atomics = TestCase._enter_atomics() if place == "in a test case" else None
-    try:
-        assert [run(handler, kind=f"atomic {place}") for _ in range(2)] == [Sleeping("nap", 60)] * 2
-    finally:
-        if atomics:
-            TestCase._rollback_atomics(atomics)
-    assert caplog.text.count("waits at 'nap' inside transaction.atomic") == (place == "inside")
+    with transaction.atomic() if is_in_view else nullcontext():
+        assert run(handler) == Sleeping("nap", 60)
+
+
+def test_a_recording_client_joins_a_transaction_and_rejects_a_duplicate_at_the_call() -> None:
+    from django.db import transaction
+
+    @chronosd.handler("joins", unique="1h")
+    def joins() -> None: ...
+
+    with chronosd.connect(RecordingClient()) as client:
+        with transaction.atomic():
+            task = joins.enqueue()
+            assert client.enqueued == []
+        with transaction.atomic(), pytest.raises(chronosd.DuplicateTask):
+            joins.enqueue()
+    assert [recorded.id for recorded in client.enqueued] == [task.id]
 
 
 def test_a_task_that_is_enqueued_after_the_commit_has_one_span(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -152,14 +176,9 @@ def test_the_connection_of_async_handlers_is_closed_as_well() -> None:
     assert asyncio.run(tasks()) == [Succeeded(b"true"), Succeeded(b"true"), True]
 
 
-@pytest.mark.integration
-def test_an_error_after_the_commit_names_the_task_that_is_missing() -> None:
-    """The row is saved by then, and the log of the request did not say which task was lost."""
-    from django.db import transaction
-
-    with pytest.raises(BrokerUnavailable) as caught, transaction.atomic():
-        enqueue_on_commit(Client("redis://127.0.0.1:1"), "email:welcome", {"user_id": 1}, task_id="ada")
-    assert str(caught.value).endswith("; task ada (email:welcome) was not enqueued")
+def test_without_the_app_enqueue_on_commit_is_rejected() -> None:
+    with pytest.raises(InvalidTask, match=r'add "chronosd\.contrib\.django" to INSTALLED_APPS'):
+        enqueue_on_commit(Client("redis://127.0.0.1:1"), "email:welcome")
 
 
 @pytest.fixture
@@ -194,11 +213,12 @@ def test_with_the_app_a_task_is_saved_with_the_transaction_and_nothing_is_raised
     assert "to Redis; a daemon will" in caplog.text
 
 
-def test_an_id_that_must_not_be_reused_conflicts_after_the_commit() -> None:
+def test_an_id_that_must_not_be_reused_is_logged_after_the_commit(caplog: pytest.LogCaptureFixture) -> None:
     client = RecordingClient(inline=True, handlers={"k": lambda task: None})
     enqueue_on_commit(client, "k", task_id="ada", retention="1h")
-    with pytest.raises(TaskIdConflict, match="stored task"):
-        enqueue_on_commit(client, "k", task_id="ada", retention="1h", reuse_id=False)
+    enqueue_on_commit(client, "k", task_id="ada", retention="1h", reuse_id=False)
+    assert len(client.enqueued) == 1
+    assert "by a stored task" in caplog.text
 
 
 def test_with_the_app_a_recording_client_still_records(outbox: Any) -> None:

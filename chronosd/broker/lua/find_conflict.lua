@@ -1,0 +1,14 @@
+-- Purpose  Reads whether enqueue.lua would reject a task now, for a task that is sent after a database's commit.
+-- KEYS     1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)
+-- ARGV     1 task key prefix  2 id  3 '1' = the producer chose the id  4 the key of its unique lock ('' = none)
+--          5 its flow control options, as a JSON object
+-- Returns  three values, as in the long form of enqueue.lua; the word is '' if the task would be accepted
+--#include unique
+--#include store_new
+local prefix, id, is_custom, lock, flow = ARGV[1], ARGV[2], ARGV[3] ~= '', ARGV[4], cjson.decode(ARGV[5])
+
+if lock ~= '' then
+  local holder, state = equal_holder(lock, id, prefix, flow.normal, flow.verbatim)
+  if holder then return { 'duplicate', holder, state } end
+end
+return { is_custom and is_used(prefix .. id, flow.no_reuse) and 'conflict' or '', '', '' }
