@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 import re
-from collections.abc import Collection, Iterable, Mapping
-from functools import lru_cache
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from chronosd.broker.tasks.options import KEY_OPTIONS
 from chronosd.errors import InvalidTask
-
-_log = logging.getLogger("chronosd.client")
 
 _PLACEHOLDER = re.compile(r"\{([^\W\d]\w*)([.\[!:][^{}]*)?\}")
 _EFFECTS = {
@@ -50,42 +46,6 @@ def check_constant_keys(
                 f" write {option}={_lambda_for(value, names, access)}"
                 f" (or, for this constant, lambda{' args' if access else ''}: {value!r})"
             )
-
-
-def constant_key_warnings(
-    options: Mapping[str, Any], names: Collection[str], *, access: str = ""
-) -> list[str]:
-    """Returns warnings about a ``key`` or ``debounce_key`` string that was probably meant to be dynamic.
-
-    For example, ``key="user:{user_id}"`` is not filled in with an argument. Each warning suggests a lambda.
-
-    Args:
-        names: the names of the task's arguments.
-        access: how the lambda for a `Kind` reads an argument, as in ``args.{}``; empty for ``@handler``.
-    """
-    lines = []
-    for option in KEY_OPTIONS:
-        value = options.get(option)
-        if isinstance(value, str) and (value in names or _PLACEHOLDER.search(value)):
-            remedy = f"write {option}={_lambda_for(value, names, access)}"
-            lines.append(
-                f"{option}={value!r} is a constant, not an argument, so {_EFFECTS[option]}; {remedy}"
-            )
-    return lines
-
-
-def log_warnings(source: str, lines: Iterable[str]) -> None:
-    """Logs warnings about the options of the handler or kind ``source``, but each only once.
-
-    Otherwise ``function.using(...)`` could log the same warning for every task.
-    """
-    for line in lines:
-        _log_once(source, line)
-
-
-@lru_cache(maxsize=1024)
-def _log_once(source: str, line: str) -> None:
-    _log.warning("%s: %s", source, line)
 
 
 def _lambda_for(value: str, names: Collection[str], access: str) -> str:

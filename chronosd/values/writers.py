@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import orjson
 
 from chronosd.errors import InvalidTask
+from chronosd.values.payload_checks import walk
 from chronosd.values.plain_types import plain_type, supported_type
 
 if TYPE_CHECKING:
@@ -22,6 +23,10 @@ if TYPE_CHECKING:
 _DATA = ("default", "expected", "members", "metadata", "config", "definitions", "serialization")
 """The keys of a core schema under which no part of the type is found."""
 _SAMPLES = ("1234", b"1234", 1234, {"sample": "1234"})
+
+
+class _NoSchema(Exception):
+    """pydantic cannot handle a type, so no receiver reads it. Not cached, since a later import may help."""
 
 
 class _Serializer(NamedTuple):
@@ -34,8 +39,8 @@ class _Serializer(NamedTuple):
 class Writer:
     """Converts values of one type to JSON values, with the application's serializers."""
 
-    def __init__(self, adapter: TypeAdapter[Any]) -> None:
-        self._adapter = adapter
+    def __init__(self, hint: Any, adapter: TypeAdapter[Any]) -> None:
+        self.hint, self._adapter = hint, adapter
         self._found = list(_serializers(adapter.core_schema, "", False, {}, set()))
         self.places = list(dict.fromkeys(found.place for found in self._found))
         """Where the serializers are, such as ``Account.iban``; an empty string means outside a class."""
@@ -55,8 +60,9 @@ class Writer:
         """
         from pydantic import ValidationError
 
-        with suppress(ValueError):
-            return self._dump(value)
+        if not any(isinstance(part, Iterator) for _, part in walk(value, "value")):  # readable only once
+            with suppress(ValueError):
+                return self._dump(value)
         # Not pydantic's own messages, which quote the value.
         try:
             return self._dump(self._adapter.validate_json(orjson.dumps(unserialized(value))))
@@ -82,7 +88,11 @@ def writer_of(hint: Any) -> Writer | None:
     try:
         return _writer(hint)
     except TypeError:  # a type that cannot be hashed
-        return _writer.__wrapped__(hint)
+        with suppress(_NoSchema):
+            return _writer.__wrapped__(hint)
+    except _NoSchema:
+        pass
+    return None
 
 
 def writers_of(hints: Mapping[str, Any]) -> dict[str, Writer]:
@@ -112,14 +122,16 @@ def check_comparable(options: Mapping[str, Any], writers: Mapping[str, Writer]) 
 def _writer(hint: Any) -> Writer | None:
     if plain_type(hint):
         return None
-    from pydantic import TypeAdapter
+    from pydantic import PydanticSchemaGenerationError, TypeAdapter
 
     try:
         adapter: TypeAdapter[Any] = TypeAdapter(supported_type(hint))
         adapter.rebuild(raise_errors=True)
-    except Exception:  # hooks of a model may raise anything; no receiver reads a value as such a type
+    except PydanticSchemaGenerationError:  # a class that pydantic does not know
         return None
-    writer = Writer(adapter)
+    except Exception:  # hooks of a model may raise anything
+        raise _NoSchema from None
+    writer = Writer(hint, adapter)
     return writer if writer.places else None
 
 
@@ -135,13 +147,15 @@ def _serializers(
         if (reference := schema.get("schema_ref")) in references and (reference, is_in_model) not in seen:
             seen.add((reference, is_in_model))
             children.append((place, references[reference]))
-        if schema["type"] in ("model", "dataclass", "typed-dict") and "cls" in schema:
-            place = schema["cls"].__name__
-            is_in_model = is_in_model or hasattr(schema["cls"], "__pydantic_fields__")
         own = schema.get("serialization", {})
         function = getattr(own.get("function"), "func", own.get("function"))  # of a partial
+        is_class = schema["type"] in ("model", "dataclass", "typed-dict") and "cls" in schema
+        is_model = is_class and hasattr(schema["cls"], "__pydantic_fields__")
         if function and not str(getattr(function, "__module__", "")).startswith("pydantic."):
-            yield _Serializer(place, is_in_model, own)
+            methods = schema["cls"].__pydantic_decorators__.model_serializers.values() if is_model else ()
+            is_method = any(method.func is function for method in methods)  # and not an annotation's
+            yield _Serializer(schema["cls"].__name__ if is_method else place, is_in_model or is_method, own)
+        place, is_in_model = schema["cls"].__name__ if is_class else place, is_in_model or is_model
         children += _children(schema, place)
         children.append((place, own.get("schema")))  # where a PlainValidator keeps the type that it replaces
     for child_place, child in children:
@@ -149,7 +163,7 @@ def _serializers(
 
 
 def _children(schema: Mapping[str, Any], place: str) -> Iterator[tuple[str, Any]]:
-    fields = schema.get("fields", ())
+    fields = () if schema["type"] == "dataclass" else schema.get("fields", ())  # that has only their names
     named = fields.items() if isinstance(fields, dict) else [(field.get("name"), field) for field in fields]
     yield from ((f"{place}.{name}" if place else "", field) for name, field in named)
     yield from ((place, child) for key, child in schema.items() if key != "fields" and key not in _DATA)

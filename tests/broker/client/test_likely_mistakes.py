@@ -1,16 +1,16 @@
-"""Values that are valid but probably not meant get a warning, and usual spellings are accepted."""
+"""Values that are probably not meant get an error or a warning, and usual spellings are accepted."""
 
 from __future__ import annotations
 
+import time
 import uuid
 
 import pytest
 from click.testing import CliRunner
 
-from chronosd import RetryIn
-from chronosd.broker.tasks.options import warn_of_unix_time
+from chronosd import InvalidTask, RetryIn, State
 from chronosd.cli.task.actions import run_all
-from chronosd.testing import run
+from chronosd.testing import Failed, run
 
 RESET = "1798353033"
 """As in the header X-RateLimit-Reset."""
@@ -29,21 +29,35 @@ def test_a_pause_for_a_unix_time_is_applied_with_a_warning(client, caplog, lengt
     assert "resume" in warning
 
 
-def test_a_delay_that_is_a_unix_time_gets_one_warning(client, caplog):
-    warn_of_unix_time.cache_clear()
-    client.enqueue_many([("k", n, {"delay": int(RESET) + n}) for n in range(3)])
-    (warning,) = caplog.messages
-    assert warning.startswith("delay: the number looks like a Unix time")
+@pytest.mark.parametrize("delay", [RESET, int(RESET), float(RESET)])
+def test_a_delay_that_is_a_unix_time_is_rejected(client, delay):
+    with pytest.raises(
+        InvalidTask, match=r"delay: .* looks like a Unix time; subtract time.time\(\), or pass"
+    ):
+        client.enqueue("k", delay=delay)
 
 
-def test_a_handler_that_waits_for_a_unix_time_gets_a_warning(caplog):
+def test_a_time_can_be_passed_as_the_error_advises(client):
+    due = time.time() + 3600
+    for option in ({"at": due}, {"delay": due - time.time()}, {"delay": "20000d"}):
+        assert client.enqueue("k", **option).state is State.SCHEDULED
+
+
+def test_a_handler_that_waits_for_a_unix_time_fails():
     def postpones(task):
         raise RetryIn(RESET)
 
-    warn_of_unix_time.cache_clear()
-    run(postpones)
-    run(lambda task: task.sleep("reset", RESET))
-    assert [text.partition(":")[0] for text in caplog.messages if "Unix time" in text] == ["RetryIn", "sleep"]
+    for outcome in (run(postpones), run(lambda task: task.sleep("reset", RESET))):
+        assert isinstance(outcome, Failed)
+        assert "looks like a Unix time; subtract time.time()" in outcome.error
+
+
+def test_a_stored_sleep_for_a_unix_time_still_ends():
+    def sleeps(task):
+        task.sleep("reset", RESET)
+        return "awake"
+
+    assert run(sleeps, steps={"reset": None}).result == b'"awake"'
 
 
 def test_a_rate_with_a_thousands_separator_is_applied_with_a_warning(client, caplog):

@@ -399,12 +399,11 @@ def test_a_console_that_other_hosts_reach_without_tls_is_warned_of(
     assert err.startswith("warning: chronos.yaml:10:8: http.listen: ") == warns
 
 
-def test_the_warning_about_a_constant_key_is_printed_once(project, capfd):
+def test_a_constant_key_that_names_a_parameter_fails_the_check(project, capfd):
     (project / "chronos.yaml").write_text("queues: [default]\nhandlers: [jobs]\n")
     jobs(project, 'from chronosd import handler\n@handler(key="user")\ndef mail(user: int): ...\n')
-    assert main(["check"]) == 0
-    (warning,) = capfd.readouterr().err.splitlines()
-    assert warning.startswith("warning: chronos.yaml:2:1: handlers: jobs:mail: key='user' is a constant")
+    assert main(["check"]) != 0
+    assert "jobs:mail: key='user' is a constant" in capfd.readouterr().err
 
 
 def test_the_duration_of_retries_follows_the_declaration(project: Path, capfd: pytest.CaptureFixture[str]):

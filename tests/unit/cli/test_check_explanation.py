@@ -69,14 +69,6 @@ def test_a_probable_mistake_gets_one_warning_and_a_clear_spelling_none(warned, l
     assert warned(line % clear) == []
 
 
-def test_a_constant_key_that_is_the_name_of_a_parameter_is_warned_of(tmp_path, own_application):
-    source = "@handler(debounce='1s', debounce_key='doc_id')\ndef index(doc_id: int): ..."
-    (tmp_path / "search.py").write_text(f"from chronosd import handler\n{source}")
-    (tmp_path / "chronos.yaml").write_text("queues: [default]\nhandlers: [search]")
-    (warning,) = check_imports(load(tmp_path / "chronos.yaml")).warnings
-    assert "debounce_key=lambda doc_id: doc_id" in warning
-
-
 @pytest.mark.parametrize(
     ("lines", "concurrency", "steady", "reloading"),
     [

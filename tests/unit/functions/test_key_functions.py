@@ -9,6 +9,8 @@ import pytest
 from chronosd import InvalidTask, Kind, connect, current_task, handler
 from chronosd.testing import RecordingClient, Succeeded, run
 
+TEMPLATE = "report:{report_id}"
+
 
 def build(report_id: int, customer: str = "nobody"):
     return current_task().key
@@ -73,18 +75,38 @@ def test_an_int_or_a_uuid_is_a_key():
         ("key", "report-{id}", 'lambda id: f"report-{id}", using only the arguments (report_id, customer)'),
     ],
 )
-def test_a_constant_that_looks_like_an_argument_gets_one_warning(caplog, option, constant, remedy):
-    function = handler("build", debounce="1s", **{option: constant})(build)
-    (warning,) = function.declaration.key_warnings
-    assert warning.startswith(f"{option}={constant!r} is a constant")
-    assert warning.endswith(f"; write {option}={remedy}")
-    for _ in range(2):
-        function.using(**{option: constant})
-    assert caplog.messages == [f"{__name__}:build: {warning}", f"build: {warning}"]
+def test_a_constant_that_looks_like_an_argument_is_rejected(option, constant, remedy):
+    with pytest.raises(InvalidTask) as raised:
+        handler("build", debounce="1s", **{option: constant})(build)
+    assert str(raised.value).startswith(f"{__name__}:build: {option}={constant!r} is a constant")
+    assert f"; write {option}={remedy} (or, for this constant, lambda: {constant!r})" in str(raised.value)
+
+
+def test_both_remedies_for_such_a_constant_work():
+    function = handler("build", debounce="1s", debounce_key=lambda report_id: f"doc:{report_id}")(build)
+    with connect(client := RecordingClient()):
+        ids = [function.using(key=lambda: "customer").enqueue(number).id for number in (1, 2, 1)]
+    assert ids[0] == ids[2] != ids[1]
+    assert {task.key for task in client.enqueued} == {"customer"}
+
+
+def test_a_call_rejects_a_template_that_is_written_in_the_code_or_names_an_argument():
+    function = handler("build")(build)
+    with pytest.raises(InvalidTask, match="key='customer' is a constant"):
+        function.using(key="customer")
+    with pytest.raises(InvalidTask, match="is a constant"):
+        function.using(key=TEMPLATE)
+
+
+@pytest.mark.parametrize("name", ["customer", "{acme}"])
+def test_a_call_accepts_data_that_happens_to_look_like_an_argument(name):
+    with connect(client := RecordingClient()):
+        handler("build")(build).using(key=name).enqueue(1)
+    assert client.enqueued[0].key == name
 
 
 @pytest.mark.parametrize("constant", ["reports", '{"a":1}', "{}", 7])
-def test_other_constants_get_no_warning(caplog, constant):
+def test_other_constants_are_accepted(caplog, constant):
     handler("build", key=constant)(build).using(key=constant)
     assert caplog.messages == []
 
@@ -99,7 +121,7 @@ class ReportDict(TypedDict):
 
 
 @pytest.mark.parametrize(("args_type", "read"), [(Report, "args.customer"), (ReportDict, "args['customer']")])
-def test_a_kind_warns_of_the_name_of_a_field(caplog, args_type, read):
-    Kind("build", args_type, key="customer").handler(lambda task: None)
-    (warning,) = caplog.messages
-    assert warning.endswith(f"write key=lambda args: {read}")
+def test_a_kind_rejects_the_name_of_a_field(args_type, read):
+    with pytest.raises(InvalidTask) as raised:
+        Kind("build", args_type, key="customer").handler(lambda task: None)
+    assert f"write key=lambda args: {read} (or" in str(raised.value)

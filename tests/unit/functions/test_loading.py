@@ -1,7 +1,6 @@
 """What the loader and the import check make of functions, overrides and schedules."""
 
 import json
-import re
 import sys
 import textwrap
 
@@ -298,23 +297,6 @@ def test_the_check_warns_of_declared_options_that_tasks_of_the_daemon_cannot_hav
         "chronos.yaml:3:1: on_dead_letter: kind orders.f declares priority",
         "chronos.yaml:3:1: on_dead_letter: kind orders.f declares debounce",
     ]
-
-
-def test_check_warns_of_serializers_that_never_run(project):
-    source = """
-        from typing import Annotated
-        from pydantic import PlainSerializer
-        Secret = Annotated[str, PlainSerializer(str.upper)]
-
-        @handler
-        def f(card: Secret, note: str) -> Secret: ...
-
-        @Kind("k").handler
-        def k(task: Task[list[Secret]]): ...
-    """
-    warnings = "\n".join(check_imports(project(source)).warnings)
-    found = re.findall(r"orders:(\w): the serializer of (\w+) is ignored.*pydantic model", warnings)
-    assert found == [("f", "card"), ("f", "result"), ("k", "args")]
 
 
 def form_warnings(project, source, entries):

@@ -97,6 +97,10 @@ END_TO_END = """
 
     client = Client(URL, namespace=NAMESPACE, timeout=180)
 
+    @pytest.mark.chronosd_real_server
+    def test_marked_daemon():
+        test_daemon()
+
     def test_daemon():
         task = client.enqueue(add.bind(1, 2))
         subprocess.run([sys.executable, "-m", "chronosd", "run", "--burst"], check=True, timeout=180)
@@ -135,6 +139,8 @@ END_TO_END = """
         assert False
 """
 
+KEEP_URLS = ("-o", "chronosd_redirect_urls=false")
+
 
 @pytest.fixture
 def run_suite(tmp_path, redis_url, namespace):
@@ -154,26 +160,26 @@ def run_suite(tmp_path, redis_url, namespace):
 
 
 @pytest.mark.slow
-def test_a_client_that_is_given_its_url_reaches_a_daemon_and_the_summary_says_so(run_suite):
-    output = run_suite("test_daemon")
+@pytest.mark.parametrize("words", [("test_marked_daemon",), ("test_daemon", *KEEP_URLS)])
+def test_an_end_to_end_test_can_reach_a_daemon(run_suite, words):
+    output = run_suite(*words)
     assert "1 passed" in output, output
-    assert "in test_app.py::test_daemon; if that is intended" in output
 
 
-def test_such_a_client_follows_a_redirected_worker(run_suite, redis, ns):
-    output = run_suite("first_use or environment or follows")
+def test_a_client_that_is_given_the_real_url_is_redirected(run_suite, redis, ns):
+    output = run_suite("after_enqueueing")
+    assert "1 passed" in output, output
+    assert not list(redis.scan_iter(f"{ns.prefix}:*"))
+
+
+def test_a_client_that_keeps_its_url_follows_a_redirected_worker(run_suite, redis, ns):
+    output = run_suite("first_use or environment or follows", *KEEP_URLS)
     assert "4 passed" in output, output
     assert not list(redis.scan_iter(f"{ns.prefix}:*"))
 
 
-def test_a_suite_can_have_such_clients_redirected(run_suite, redis, ns):
-    output = run_suite("after_enqueueing", "-o", "chronosd_redirect_urls=true")
-    assert "1 passed" in output, output
-    assert not list(redis.scan_iter(f"{ns.prefix}:*"))
-
-
 def test_only_a_failure_under_a_redirection_names_the_marker(run_suite):
-    output = run_suite("after_enqueueing or other_failure", "--show-capture=no")
+    output = run_suite("after_enqueueing or other_failure", "--show-capture=no", *KEEP_URLS)
     assert "2 failed" in output, output
     note = "To use the real server, add @pytest.mark.chronosd_real_server"
     redirected, _, other = output.partition("_ test_other_failure _")

@@ -1,16 +1,17 @@
-"""A serializer is reported as ignored exactly if pydantic applies it and our encoding does not."""
+"""The serializers of a declared type run, and are found by name."""
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Generic, NamedTuple, NewType, TypeVar
+from typing import Annotated, Generic, NewType, TypeVar
 
 import pydantic
 import pytest
 from pydantic import BaseModel, PlainSerializer, TypeAdapter, WrapSerializer
 from typing_extensions import TypeAliasType, TypedDict
 
-from chronosd.values.payload import encode_json
-from chronosd.values.serializers import has_serializer, ignored_serializers, serialized_fields
+from chronosd.values.round_trip import encode_unchecked
+from chronosd.values.serializers import has_serializer
+from chronosd.values.writers import writer_of
 
 MASK = PlainSerializer(lambda value: "masked")
 Masked = Annotated[str, MASK]
@@ -60,35 +61,33 @@ class Typed(TypedDict):
     number: Masked
 
 
-class Named(NamedTuple):
-    number: Masked
-
-
 @pytest.mark.parametrize(
-    ("hint", "value", "paths"),
+    ("hint", "value", "places"),
     [
-        (Masked, "4111", ["x"]),
-        (Annotated[str, WrapSerializer(lambda value, inner: "masked")], "4111", ["x"]),
-        (dict[str, list[Masked]] | None, {"a": ["4111"]}, ["x"]),
-        (TypeAliasType("Alias", Masked), "4111", ["x"]),
-        (NewType("Number", Masked), "4111", ["x"]),
-        (NewType("Own", Card), Card("4111"), ["x.number"]),
-        (Card[int], Card("4111"), ["x.number"]),
-        (Wallet, Wallet([Card("4111")]), ["x.cards.number"]),
-        (Typed, {"number": "4111"}, ["x.number"]),
-        (Named, Named("4111"), ["x.number"]),
-        (WithMethod, WithMethod("4111"), ["x"]),
-        (Annotated[Model, MASK], Model(card=Card("4111")), ["x"]),
-        (list[Model], [Model(card=Card("4111"))], []),
-        (PydanticCard, PydanticCard("4111"), []),
+        (Masked, "4111", [""]),
+        (Annotated[str, WrapSerializer(lambda value, inner: "masked")], "4111", [""]),
+        (dict[str, list[Masked]] | None, {"a": ["4111"]}, [""]),
+        (TypeAliasType("Alias", Masked), "4111", [""]),
+        (NewType("Number", Masked), "4111", [""]),
+        (NewType("Own", Card), Card("4111"), ["Card.number"]),
+        (Card[int], Card("4111"), ["Card.number"]),
+        (Wallet, Wallet([Card("4111")]), ["Card.number"]),
+        (Typed, {"number": "4111"}, ["Typed.number"]),
+        (WithMethod, WithMethod("4111"), ["WithMethod.number"]),
+        (Annotated[Model, MASK], Model(card=Card("4111")), ["", "Card.number"]),
+        (list[Model], [Model(card=Card("4111"))], ["Card.number"]),
+        (PydanticCard, PydanticCard("4111"), ["PydanticCard.number"]),
         (WithValidator, WithValidator("4111"), []),
         (Path, Path("cards"), []),
     ],
 )
-def test_a_serializer_is_reported_if_it_does_not_run(hint, value, paths):
-    by_pydantic = TypeAdapter(tuple[Masked] if hint is Named else hint)  # 2.10 ignores a NamedTuple's too
-    assert (encode_json(value, "x") != by_pydantic.dump_json(value)) == bool(paths)
-    assert list(ignored_serializers(hint, "x", set())) == paths
+def test_a_value_is_written_as_pydantic_writes_its_type(hint, value, places):
+    assert encode_unchecked(value, hint) == TypeAdapter(hint).dump_json(value)
+    assert places_in(hint) == places
+
+
+def places_in(hint):
+    return writer.places if (writer := writer_of(hint)) else []
 
 
 class Tree(BaseModel):
@@ -120,13 +119,12 @@ class Unmasked(BaseModel):
         (Tree, Tree(numbers=["4111"]), ["Tree.numbers"]),
         (ModelWithMethod, ModelWithMethod(number="4111"), ["ModelWithMethod.number"]),
         (Unmasked, Unmasked(number="4111"), []),
-        (Card, Card("4111"), []),
-        (Masked, "4111", []),
+        (Card, Card("4111"), ["Card.number"]),
     ],
 )
-def test_a_field_is_named_if_its_serializer_runs(hint, value, fields):
-    assert (b"masked" in encode_json(value, "x")) == bool(fields)
-    assert list(serialized_fields([hint], set())) == fields
+def test_a_model_or_dataclass_needs_no_declared_type(hint, value, fields):
+    assert (b"4111" in encode_unchecked(value)) != bool(fields)
+    assert places_in(hint) == fields
 
 
 class Early(BaseModel):
@@ -144,24 +142,14 @@ class Late(BaseModel):
 
 @pytest.mark.parametrize("owner", [Early, EarlyDataclass])
 def test_a_field_is_named_if_its_type_is_defined_later(owner):
-    assert list(serialized_fields([owner], set())) == [f"{owner.__name__}.card"]
+    assert places_in(owner) == [f"{owner.__name__}.card"]
 
 
 def test_the_search_caches_nothing_of_a_model_that_cannot_be_completed_yet():
     class Unresolved(BaseModel):
         card: "Annotated[Missing, MASK]"  # noqa: F821 - defined below
 
-    assert list(serialized_fields([Unresolved], set())) == []
+    assert places_in(Unresolved) == []
     Unresolved.model_rebuild(_types_namespace={"Missing": Late})
     assert has_serializer(Unresolved, "card")
-
-
-def test_an_alias_that_cannot_be_evaluated_is_passed_over():
-    class Lazy:
-        """As `type Ids = Sequence[int]` behaves from Python 3.12, if only a type checker imports the name."""
-
-        @property
-        def __value__(self):
-            raise NameError("Sequence")
-
-    assert list(ignored_serializers(tuple[Lazy(), Masked], "x", set())) == ["x"]
+    assert places_in(Unresolved) == ["Unresolved.card"]

@@ -115,7 +115,7 @@ class Note(BaseModel):
 
 
 class SignedNote(Note):
-    by: str = "ada"
+    """A subclass that inherits the exclusion."""
 
 
 @pydantic.dataclasses.dataclass
@@ -342,7 +342,7 @@ def test_a_types_own_serializer_is_intended(route, value, arrives, caplog):
     assert caplog.messages == []
 
 
-@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("route", [as_result, as_step])
 @pytest.mark.parametrize(
     ("value", "arrives", "warning"),
     [
@@ -350,16 +350,20 @@ def test_a_types_own_serializer_is_intended(route, value, arrives, caplog):
         (Summary(id=1, details="long"), {"id": 1, "details": ""}, ".details: is left out"),
     ],
 )
-def test_a_dropped_field_gets_one_warning(route, value, arrives, warning, caplog):
+def test_a_dropped_field_is_refused_in_arguments_and_gets_one_warning_in_results(
+    route, value, arrives, warning, caplog
+):
+    for refusing in (as_argument, as_argument_of_a_function):
+        with pytest.raises(InvalidTask, match=warning):
+            refusing(value, type(value))
     for _ in range(2):
         assert dict(route(value, type(value))) == arrives
     (message,) = caplog.messages
     assert warning in message
 
 
-@pytest.mark.parametrize("route", [as_argument, as_argument_of_a_function, as_step])
-def test_a_subclass_arrives_as_the_declared_class(route, caplog):
-    assert route(DeepPurge(dry_run=True), Purge) == Purge(dry_run=True)
+def test_a_subclass_in_a_step_arrives_as_the_declared_class(caplog):
+    assert as_step(DeepPurge(dry_run=True), Purge) == Purge(dry_run=True)
     assert "DeepPurge would arrive as Purge, without depth" in caplog.text
 
 

@@ -76,9 +76,9 @@ def test_an_async_step_is_awaited_and_has_the_type_of_what_is_awaited() -> None:
 
 
 def test_the_first_result_is_what_a_later_attempt_gets() -> None:
-    """Otherwise a tuple would turn into a list only after a crash."""
-    assert task_with().step("a", untyped, (1, 2)) == [1, 2]
-    assert task_with().step("a", lambda: {"at": NOON}) == {"at": "2026-01-01T12:00:00"}
+    """Otherwise a set would turn into a list only after a crash."""
+    assert task_with().step("a", untyped, {2, 1}) == [1, 2]
+    assert task_with().step("a", lambda: {"at": NOON}) == {"at": NOON}
     assert task_with().step("a", partial(untyped, None)) is None
 
 

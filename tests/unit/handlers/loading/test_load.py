@@ -312,11 +312,11 @@ def test_middleware_wraps_handlers_of_its_sort_the_first_outermost(project: Proj
     project.write("tasks", TASKS)
     project.write("mw", MIDDLEWARE)
     registry = project.load("""
-        middleware: ["APP.mw:outer", "APP.mw:plain", "APP.mw:inner"]
+        middleware: ["APP.mw:outer", "APP.mw:plain", "APP.mw:inner", "APP.mw:plain"]
         handlers: {send: "APP.tasks:send", resize: "APP.tasks:resize"}
     """)
     assert call(registry, "send") == "outer(inner(sent))"
-    assert call(registry, "resize") == "plain(resized)"
+    assert call(registry, "resize") == "plain(plain(resized))"
 
 
 @pytest.mark.parametrize("name", ["lifespan", "Manager"])

@@ -17,8 +17,8 @@ def warned(tmp_path, own_application):
         (tmp_path / "renamed.py").write_text(source)
         (tmp_path / "chronos.yaml").write_text(text if "queues" in text else f"{text}\nqueues: [default]")
         report = check_imports(load(tmp_path / "chronos.yaml"))
-        assert report.problems == []
-        return report.warnings
+        assert bool(report.problems) == report.is_permanent
+        return [f"error: {text}" for text in report.problems] or report.warnings
 
     return of
 
@@ -84,11 +84,12 @@ def warned(tmp_path, own_application):
         ),
     ],
 )
-def test_a_lapsed_setting_gets_one_warning_and_none_after_its_remedy(
+def test_a_lapsed_setting_is_reported_once_and_not_after_its_remedy(
     warned, options, text, lapsed, fixed, said
 ):
     (warning,) = warned(options, text % lapsed)
     assert said in warning
+    assert warning.startswith("error: ") == (options == ""), "limits and overrides are errors"
     assert warned(options, text % fixed) == []
 
 
