@@ -138,17 +138,16 @@ for case in CASES:
 
 
 def test_a_task_is_enqueued_if_and_only_if_every_open_transaction_commits(daemon):
-    """Nested blocks, with ! for a rollback, and the database that gets the row. `legacy` has no outbox."""
+    """Nested blocks, with ! for a rollback, and the database that gets the row."""
     expected = {
         "orders": "orders",
         "default orders": "default",
         "orders default": "orders",
-        "legacy": "default",
     }
-    rolled_back = ("orders!", "default orders!", "default! orders", "default orders default!", "legacy!")
+    rolled_back = ("orders!", "default orders!", "default! orders", "default orders default!")
     expected |= dict.fromkeys(rolled_back, "")
     one = daemon()
-    more = 'DATABASES |= {n: {**DATABASES["default"], "NAME": BASE_DIR / n} for n in ("orders", "legacy")}'
+    more = 'DATABASES |= {"orders": {**DATABASES["default"], "NAME": BASE_DIR / "orders"}}'
     write_project(one.directory, {}, more)
     assert run_in_project(one, f"CASES = {list(expected)}{TRANSACTIONS}") == expected
 

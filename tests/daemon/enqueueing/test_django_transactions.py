@@ -310,6 +310,23 @@ def test_clients_workflows_and_aenqueue_do_not_join(run):
     """)
 
 
+@pytest.mark.django6
+def test_the_tasks_of_django_do_not_join(run, tmp_path, redis_url, namespace):
+    (tmp_path / "chronos.yaml").write_text(
+        f"redis: {redis_url}\nnamespace: {namespace}\nqueues: [default]\ndjango: settings"
+    )
+    program = """
+        from django.tasks import task
+
+        @task
+        def notify(): ...
+
+        with atomic():
+            assert client.status(notify.enqueue().id).state is State.PENDING
+    """
+    run(program, 'TASKS = {"default": {"BACKEND": "chronosd.contrib.django.TaskBackend"}}')
+
+
 def test_rows_that_no_daemon_relays_are_reported_once(run):
     run("""
         sql("INSERT INTO chronosd_outbox VALUES (1, 0, '', '', '', '', NULL)")  # written in 1970

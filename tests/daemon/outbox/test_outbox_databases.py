@@ -127,7 +127,7 @@ from chronosd.contrib.django import enqueue_on_commit
 from chronosd.contrib.django.outbox import databases
 
 call_command("migrate", verbosity=0)
-client = Client(sys.argv[2], namespace=sys.argv[3], timeout=20)
+client = Client(sys.argv[2], namespace=sys.argv[3], timeout=20, declarations=False)
 with transaction.atomic():
     for _ in range(600):
         enqueue_on_commit(client, "order:ship", {"discount": "100 %"})
