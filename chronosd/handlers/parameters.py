@@ -52,6 +52,7 @@ class Parameters:
             for name, parameter in self.named.items()
             if parameter.default is not parameter.empty
         }
+        self.required = self.named.keys() - self.defaults.keys()
         self._positional = tuple(
             parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD
         )
@@ -61,7 +62,7 @@ class Parameters:
         """A callable that accepts the task's arguments as keywords, and calls the function with them."""
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
-        """Binds a call's arguments to the parameters, and returns them keyed by name, with the defaults.
+        """Binds a call's arguments to the parameters, and returns them keyed by name, without defaults.
 
         The result is in the order of the parameters, followed by any other keywords in sorted order. This is
         several times faster than `inspect.Signature.bind`. Raises SignatureMismatch.
@@ -78,20 +79,17 @@ class Parameters:
             if self.rest is None and name not in self.named:
                 hint = did_you_mean(name, self.named) or "; options go to .using(...)"
                 raise SignatureMismatch(f"unexpected argument {name!r}{hint}")
-        given = {**self.defaults, **given, **kwargs}
-        try:
-            bound = {name: given.pop(name) for name in self.named}
-        except KeyError as missing:
+        given |= kwargs
+        if not given.keys() >= self.required:
+            missing = next(name for name in self.named if name in self.required and name not in given)
             hint = "; name the parameters that a decorator passes in @handler(supplied=[...])"
-            raise SignatureMismatch(f"missing argument {missing}{hint if self._is_wrapped else ''}") from None
+            raise SignatureMismatch(f"missing argument {missing!r}{hint if self._is_wrapped else ''}")
+        bound = {name: given.pop(name) for name in self.named if name in given}
         return bound | dict(sorted(given.items())) if given else bound
 
-    def omitted(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        """Returns the names of the parameters that a call leaves to their defaults, separated by spaces."""
-        if not self.defaults:
-            return ""
-        passed = self._positional[: len(args)]
-        return " ".join([name for name in self.defaults if name not in kwargs and name not in passed])
+    def completed(self, passed: Mapping[str, Any]) -> dict[str, Any]:
+        """Adds the defaults to the result of `bind`, and keeps the order of the parameters."""
+        return {**self.named, **self.defaults, **passed}
 
     def _takes_keywords(self, wrapper: inspect.Signature) -> bool:
         try:

@@ -15,7 +15,7 @@ from chronosd.client.catalog import describe
 from chronosd.client.draft import Draft, Drafter
 from chronosd.errors import ChronosError, InvalidPayload, InvalidTask, PayloadTooLarge
 from chronosd.handlers.dead_letter_args import letter_without
-from chronosd.handlers.kind import Call, Kind
+from chronosd.handlers.kind import Kind, bound_call
 from chronosd.handlers.loading.adapter import OtherPool
 from chronosd.handlers.loading.green_threads import patch_if_green
 from chronosd.handlers.loading.load import Handler, load
@@ -117,10 +117,8 @@ def _drafts(
                 payload = encode_exactly(handler.args_type, value, "args", drafter.max_payload)
                 draft = drafter.draft(kind, value, **options)
             else:
-                # A default may come from this process's environment, so only the worker may fill it in.
-                values = arguments.parameters.bind((), value)
-                payload = arguments.encode({name: values[name] for name in values if name in value})
-                draft = drafter.draft(Call(kind, values, payload, {}), **options)
+                call = bound_call(kind, arguments, arguments.parameters.bind((), value), {})
+                payload, draft = call.payload, drafter.draft(call, **options)
             check_dates(text, value, payload)
             if is_copy:
                 check_copy(text, value, payload, handler.validate)
@@ -136,7 +134,7 @@ def _drafts(
 
 def _check_fields(known: KnownKeys, text: str) -> None:
     """Raises InvalidTask for fields that validation would drop, such as a misspelt one."""
-    unknown: set[str] = set()
+    unknown: dict[str, bool] = {}
     known.find_unknown(json.loads(text), unknown)
     if unknown and letter_without(text.encode(), ()) is None:  # its handler may declare only some fields
         names = first_names([shortened(path, 100) for path in sorted(unknown)], 5)

@@ -67,7 +67,7 @@ class Fetched(NamedTuple):
     headers: Mapping[str, str] | None = None
     flow: FlowFacts = NO_FLOW
     defaults: str = ""
-    """Names the arguments that were filled in from defaults; see :mod:`chronosd.handlers.defaults`."""
+    """Marks the arguments' fields that have their default; see :mod:`chronosd.handlers.defaults`."""
     requeues: int = 0
     """How often the task was requeued uncharged after a worker's death."""
     timeout_s: float | None = None

@@ -41,7 +41,8 @@ def _rebuilt(catalog: Catalog, workflow: Chain | Group) -> Any:
             method(task, **more)
         else:
             kind, args = catalog.resolve(task.message.kind, json.loads(task.message.payload), task.given)
-            method(kind, args, **task.given, **more)
+            marks = " ".join(sorted(task.defaults))  # plain JSON no longer shows which fields are defaults
+            method(kind, args, **{**task.given, "_marks": marks}, **more)
 
     if isinstance(workflow, Chain):
         chain = Chain()

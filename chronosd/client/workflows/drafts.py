@@ -26,7 +26,7 @@ from chronosd.client.workflows import (
     tasks_of,
 )
 from chronosd.errors import PayloadTooLarge
-from chronosd.handlers.defaults import joined
+from chronosd.handlers.defaults import workflow_marks
 from chronosd.headers import Headers
 from chronosd.headers import of_call as headers_of_call
 from chronosd.trace import of_workflow as trace_of_workflow
@@ -263,7 +263,9 @@ def _with_plan(parts: Sequence[WorkflowTask | Chain | Group]) -> list[dict[str, 
 
 
 def _defaults(given: Chain | Group) -> str:
-    return joined(task.defaults for task in tasks_of(given))
+    return workflow_marks(
+        (task.message.kind, task.message.payload, task.defaults) for task in tasks_of(given)
+    )
 
 
 def _check_tasks(drafter: Drafter, given: Chain | Group) -> None:

@@ -33,6 +33,7 @@ from chronosd.broker.admin.kinds import (
     PublishedKind,
     published_kinds,
 )
+from chronosd.broker.message import decode
 from chronosd.client import catalog
 from chronosd.client.catalog import describe
 from chronosd.client.outbox import draft_of_row
@@ -108,8 +109,8 @@ def warnings_in(caplog):
 def test_a_name_gets_the_declared_options_and_shares_the_lock_of_its_function(function, client, redis, ns):
     info = client.enqueue("pay", PAYMENT)
     assert (info.queue, info.max_retry, info.retention) == ("ledger", 0, 3600)
-    stored = redis.hmget(ns.queue("ledger").task(info.id), "key", "defaults")
-    assert stored == [str(TENANT).encode(), b"currency"]
+    key, msg = redis.hmget(ns.queue("ledger").task(info.id), "key", "msg")
+    assert (key, decode(msg).payload) == (str(TENANT).encode(), b'{"account":"acme","amount":5}')
     with pytest.raises(DuplicateTask):
         client.enqueue(function.bind("acme", 5))
     with pytest.raises(DuplicateTask):
@@ -195,7 +196,7 @@ def test_an_outbox_takes_a_task_while_redis_is_down_and_warns_once(tmp_path, dat
     with Client(f"unix://{tmp_path}/none", timeout=LONG_S) as client:
         assert [Outbox(client).add(database, "pay", PAYMENT).queue for _ in range(2)] == ["default"] * 2
     (warning,) = warnings_in(caplog)
-    assert "without their declared options" in warning
+    assert "a daemon will apply them" in warning
 
 
 @pytest.mark.parametrize("had_read", [False, True])

@@ -146,11 +146,11 @@ def test_an_encrypted_field_is_stored_encrypted_and_is_not_logged(bank, session,
 
 
 def test_the_form_and_the_command_store_what_the_function_stores(bank, session, inspector, redis, ns):
-    value = '{"amounts": [12345678901234567.89], "reason": "late", "customer": "acme"}'
+    value = '{"amounts": [12345678901234567.89], "customer": "acme"}'
     form = session.form("refund") | {"value": value}
     session.post("do", data=form)
-    by_command = bank.run_command("enqueue", "refund", value, "--declarations").stdout.split()[0]
-    call = "refund.enqueue('acme', [Decimal('12345678901234567.89')], 'late')"
+    by_command = bank.run_command("enqueue", "refund", value).stdout.split()[0]
+    call = "refund.enqueue('acme', [Decimal('12345678901234567.89')])"
     code = f"from handlers import *; print({call}.id)"
     by_function = fork_server.run("-c", code, cwd=bank.directory, env=bank.environment, timeout_s=LONG_S)
 

@@ -1,12 +1,13 @@
-"""An argument that the caller did not pass never blocks a task on a worker with other code."""
+"""An argument that the caller did not pass is not stored, and so blocks no worker with other code."""
 
-import json
 import sqlite3
 from contextlib import closing
+from hashlib import sha256
 
 import pytest
 
-from chronosd import Chain, Client, DuplicateTask, Group, Inspector, State, TaskFailed, connect, handler
+from chronosd import Chain, Client, DuplicateTask, Inspector, State, TaskFailed, connect, handler
+from chronosd.broker.message import decode
 from chronosd.client.outbox.table import DDL
 from tests.support.apps.application import forget_declarations  # noqa: F401 - a fixture
 from tests.support.waiting import LONG_S, wait_until
@@ -61,12 +62,12 @@ ENDINGS = (State.COMPLETED, State.RETRY, State.ARCHIVED)
 POSTPONED = "the function has no parameter 'urgent'"
 
 
-def test_a_default_is_left_out_unless_the_worker_can_use_it(daemon, client, mail, audit):
+def test_the_worker_supplies_its_own_defaults(daemon, client, mail, audit):
     one = daemon(config=CONFIG, handlers=OLDER).start()
     assert ending(client, mail.enqueue(2**63 - 1)) == [2**63 - 1, 10, {}]
     assert ending(client, mail.using(headers={"a": "b"}, key="k").enqueue(1, 5)) == [1, 5, {"a": "b"}]
     assert [ending(client, task) for task in client.enqueue_many([mail.bind(3)])] == [[3, 10, {}]]
-    assert ending(client, audit.enqueue(1)) == "en"
+    assert "language: Field required" in ending(client, audit.enqueue(1))
 
     assert POSTPONED in ending(client, mail.enqueue(1, urgent=False))
     with pytest.raises(TaskFailed, match="limit: Input should be a valid integer"):
@@ -79,16 +80,7 @@ def test_a_default_is_left_out_unless_the_worker_can_use_it(daemon, client, mail
     assert ending(client, done) == [4, 10, {}]
 
 
-def test_a_dead_letter_keeps_its_marks_when_it_is_run_again(daemon, client, mail):
-    one = daemon(config=CONFIG, handlers=OLDER.replace("return [user_id", "return [1 / user_id")).start()
-    task = mail.using(max_retry=0).enqueue(0)
-    with Inspector.from_config(one.config_path, timeout=LONG_S) as inspector:
-        for _ in range(2):
-            assert "ZeroDivisionError" in ending(client, task)
-            inspector.run_task(task.id)
-
-
-def test_a_debounced_task_has_the_marks_of_the_last_call(daemon, client, mail):
+def test_a_debounced_task_has_the_arguments_of_the_last_call(daemon, client, mail):
     first, second = (mail.using(debounce="1h", debounce_key=name) for name in "ab")
     first.enqueue(1, urgent=True), second.enqueue(1)
     omitted, passed = first.enqueue(2), second.enqueue(2, 5, urgent=True)
@@ -99,51 +91,50 @@ def test_a_debounced_task_has_the_marks_of_the_last_call(daemon, client, mail):
     assert POSTPONED in ending(client, passed)
 
 
-@pytest.mark.parametrize("on_cluster", [False, True])
-def test_every_task_of_a_workflow_has_its_own_marks(
-    daemon, request, redis_url, namespace, mail, audit, on_cluster
-):
-    queues = ["a", "b", "c"]
-    if on_cluster:
-        cluster = request.getfixturevalue("cluster")
-        redis_url, queues = cluster.url, [cluster.queue_on(node) for node in cluster.primaries]
-    daemon(config=CONFIG, handlers=OLDER, redis_url=redis_url, queues=queues).start()
-    a, b, c = (mail.using(queue=queue) for queue in queues)
-    headers = {"tenant": "acme"}
-    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
-        stage = Group().add(b.bind(1)).add(c.bind(2)).on_complete(a.bind(3))
-        chain = Chain().then("mail", {"user_id": 0}, queue=queues[0]).then_group(stage).then(b.bind(4))
-        assert ending(client, client.enqueue_chain(chain, headers=headers).last_id) == [4, 10, headers]
-
-        member = Chain().then(a.bind(1)).then(b.bind(2))
-        group = Group().add_chain(member).add(c.bind(3)).on_complete(b.bind(4))
-        assert ending(client, client.enqueue_group(group).callback_id) == [4, 10, {}]
-
-        for passed in (b.bind(2, urgent=True), audit.using(queue=queues[1]).bind(2, urgent=False)):
-            last_id = client.enqueue_chain(Chain().then(a.bind(1)).then(passed)).last_id
-            assert POSTPONED in ending(client, last_id)
+def test_the_marks_that_1_3_0_stored_are_still_read(daemon, client, redis, ns, mail):
+    """The second marks are those of a workflow's task."""
+    tasks = [mail.enqueue(1, None, urgent=False) for _ in range(2)]
+    for task, marks in zip(tasks, ("limit urgent", "limit=89f69fcc urgent=2c555159"), strict=True):
+        redis.hset(ns.queue("default").task(task.id), mapping={"traceparent": "", "defaults": marks})
+    daemon(config=CONFIG, handlers=OLDER).start()
+    assert [ending(client, task) for task in tasks] == [[1, 10, {}]] * 2
 
 
-def test_the_relay_of_an_outbox_keeps_the_marks(daemon, client, mail):
-    one = daemon(config=CONFIG, handlers=OLDER, outbox={"connect": "handlers:database", "every": "100ms"})
-    with closing(sqlite3.connect(one.directory / "shop.db")) as database, database:
+def test_no_form_of_call_stores_a_default(client, redis, ns):
+    @handler("notify")
+    def notify(user: int, api_key: str = "hunter2"): ...
+
+    notify.enqueue(1)
+    notify.using(unique="1h").enqueue(2)
+    notify.using(debounce="1h").enqueue(3)
+    client.enqueue("notify", {"user": 4})
+    client.enqueue_chain(Chain().then(notify.bind(5)).then("notify", {"user": 6}))
+    client.schedule("daily", notify.bind(7), every="1d")
+    with closing(sqlite3.connect(":memory:")) as database:
         database.execute(DDL["sqlite"])
-        task = mail.using(transaction=database.cursor(), headers={"a": "b"}).enqueue(1)
-        database.execute("UPDATE chronosd_outbox SET created_at = created_at - 60")
-        (options,) = database.execute("SELECT options FROM chronosd_outbox").fetchone()
-    assert json.loads(options).keys() == {"namespace", "queue", "max_retry", "retention", "trace"}
-    one.start()
-    assert ending(client, task) == [1, 10, {"a": "b"}]
+        notify.using(transaction=database.cursor(), unique="1h").enqueue(8)
+        assert "hunter2" not in str(database.execute("SELECT * FROM chronosd_outbox").fetchall())
+    queue = ns.queue("default")
+    payloads = [decode(redis.hget(key, "msg")).payload for key in redis.scan_iter(queue.task("*"))]
+    assert sorted(payloads) == [b'{"user":%d}' % user for user in range(1, 6)]
+    assert b"hunter2" not in redis.hget(queue.timetable, "daily")
 
 
-def test_marks_change_neither_the_message_nor_the_unique_lock(redis, namespace, mail):
-    def stored(task):
-        return redis.hgetall(f"{namespace}:{{default}}:t:{task.id}")
+@pytest.mark.parametrize("declarations", [True, False])
+def test_unique_and_debounce_compare_with_the_defaults_filled_in(redis_url, redis, ns, declarations):
+    unset = object()
 
-    omitted, passed = mail.enqueue(1), mail.enqueue(1, None, urgent=False)
-    assert stored(passed).keys() == {b"msg", b"state", b"enqueued_at"}
-    assert stored(omitted)[b"defaults"] == b"limit urgent"
-    assert stored(omitted)[b"msg"] == stored(passed)[b"msg"].replace(passed.id.encode(), omitted.id.encode())
-    mail.using(unique="1h").enqueue(1)
-    with pytest.raises(DuplicateTask):
-        mail.using(unique="1h").enqueue(1, urgent=False)
+    @handler("mail")
+    def mail(user_id: int, since=unset, *, urgent: bool = False): ...
+
+    with Client(redis_url, namespace=ns.prefix, timeout=LONG_S, declarations=declarations) as client:
+        first = client.enqueue(mail.bind(1), unique="1h")
+        for equal in (mail.bind(1, urgent=False), mail.bind(1, unset)):
+            with pytest.raises(DuplicateTask):
+                client.enqueue(equal, unique="1h")
+        calls = [mail.bind(2), mail.bind(2, urgent=False), mail.bind(2, urgent=True)]
+        ids = [client.enqueue(call, debounce="1h").id for call in calls]
+    assert ids[0] == ids[1] != ids[2]
+    # The lock that 1.3.0 and chronos-go take for these arguments.
+    digest = sha256(b'{"user_id":1,"urgent":false}').hexdigest()
+    assert redis.get(ns.queue("default").unique("mail", digest)) == first.id.encode()

@@ -163,7 +163,7 @@ def test_the_payload_has_the_order_of_the_parameters_then_sorted_keywords():
     def f(z, queue: int = 1, *, key="<", **rest: User):
         return rest["a"].user_id
 
-    assert f.bind(queue=2, z={"b": 1, "a": 2}).payload == b'{"z":{"b":1,"a":2},"queue":2,"key":"\\u003c"}'
+    assert f.bind(queue=2, z={"b": 1, "a": 2}).payload == b'{"z":{"b":1,"a":2},"queue":2}'
     call = f.bind(0, self=User(user_id=1), a=User(user_id=2))
     assert list(call.args) == ["z", "queue", "key", "a", "self"]
     assert run(call) == Succeeded(b"2")
@@ -186,7 +186,7 @@ def test_defaults_that_json_cannot_hold_are_left_to_the_worker():
     def f(limit: int = None, since=unset, tags=(), lock: threading.Event | None = None):  # noqa: RUF013
         assert (limit, since, tags, lock) == (None, unset, (), None)
 
-    assert f.bind().payload == b'{"limit":null,"lock":null}'
+    assert f.bind().payload == b"{}"
     assert run(f.bind()) == Succeeded()
 
 

@@ -98,10 +98,10 @@ def rejected(adapter, raw):
 
 
 def unknown(known, raw):
-    found = set()
+    found = {}
     if known is not None:
         known.find_unknown(json.loads(raw), found)
-    return found
+    return set(found)
 
 
 @pytest.mark.parametrize("first_seed", range(0, 200, 50))
