@@ -2,8 +2,8 @@
 
 A requeued task joins the end of its queue. The worker therefore keeps such a task as long as the backlog from
 which it was fetched lasts, since no other worker is idle then. Afterwards it requeues the task for any worker
-to fetch. It does so sooner if keys or priorities decide the order, and at once if a limit decides when tasks
-start.
+to fetch. It does so sooner if keys or priorities decide the order, because the task then keeps its rank
+within its key, and at once if a limit decides when tasks start.
 
 With ``concurrency: auto``, a queue is *closed* while there is no CPU time or memory for its tasks. The
 worker then inspects the kinds of the queue's next tasks, and fetches up to the last task that could start:

@@ -1,4 +1,5 @@
--- Purpose  Requeues delivered tasks, so that they are ready again at once, without using up a retry.
+-- Purpose  Requeues delivered tasks, so that they are ready again at once, without using up a retry. In an indexed
+--          queue, a task without an attempt to record keeps its rank within its key.
 -- KEYS     1 stream (stream)  2 archived (zset, score = archived at, unix seconds)
 -- ARGV     1 group  2 task key prefix
 --          then per task: entry, id, '1' to count the requeue in the hash, else '', the attempt to record (JSON,
@@ -10,12 +11,20 @@
 --#include owns
 --#include ending
 --#include follow
+--#include has_index
 --#include ready
 --#include write
 local stream, archived, group, prefix = KEYS[1], KEYS[2], ARGV[1], ARGV[2]
 local lost, cancelled = {}, {}
 
-local i = 3
+-- Records that a task's new entry stands for an earlier one, so that the index keeps its rank within its key.
+local function keep_rank(key, entry)
+  local new_entry, rank = unpack(redis.call('HMGET', key, 'entry', 'rank'))
+  local first, latest = string.match(rank or '', '(%S+) (%S+)')
+  if new_entry then redis.call('HSET', key, 'rank', (latest == entry and first or entry) .. ' ' .. new_entry) end
+end
+
+local i, is_indexed = 3, has_index(string.sub(prefix, 1, -3) .. 'flow')
 while i <= #ARGV do
   local entry, id, is_counted = ARGV[i], ARGV[i + 1], ARGV[i + 2] == '1'
   local is_cancelled = false
@@ -31,6 +40,7 @@ while i <= #ARGV do
       if is_counted then redis.pcall('HINCRBY', key, 'returned', 1) end
       if ARGV[i + 3] ~= '' then add_attempt(key, ARGV[i + 3]) end
       ready(stream, id, prefix)
+      if is_indexed and ARGV[i + 3] == '' then keep_rank(key, entry) end
     end
   end
   i = follow(i + 4, is_cancelled)

@@ -85,4 +85,4 @@ class Indexed:
     @property
     def index_keys(self) -> list[str]:
         queue = self.queue
-        return [queue.flow, queue.waiting, queue.keys, queue.slots, queue.throttled]
+        return [queue.flow, queue.waiting, queue.keys, queue.slots, queue.throttled, queue.returned]

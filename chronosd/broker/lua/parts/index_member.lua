@@ -35,10 +35,10 @@ end
 
 local valid_keys = {} -- a cache, because the search for separators is slow, and keys repeat
 
--- Returns a task's KEY and LEVEL, and the number of message bytes that were read to find them.
+-- Returns a task's KEY and LEVEL, the number of message bytes that were read to find them, and its field `rank`.
 local function classify(prefix, id, limits)
   local per_kind = limits and limits.per_kind
-  local task = redis.pcall('HMGET', prefix .. id, per_kind and 'msg' or 'key', 'priority', 'slot')
+  local task = redis.pcall('HMGET', prefix .. id, per_kind and 'msg' or 'key', 'priority', 'slot', 'rank')
   local key, size = task[1] or '', 0
   if per_kind then
     key, size = kind_in(key), #key
@@ -52,7 +52,7 @@ local function classify(prefix, id, limits)
     return key, holds and HOLDER_LEVEL or DEFAULT_LEVEL, size
   end
   local priority = task[2] and string.match(task[2], '^%-?%d+$')
-  return key, priority and DEFAULT_LEVEL - math.max(-100, math.min(priority, 100)) or DEFAULT_LEVEL, size
+  return key, priority and DEFAULT_LEVEL - math.max(-100, math.min(priority, 100)) or DEFAULT_LEVEL, size, task[4]
 end
 
 -- Removes a waiting entry from the queue's index, if any, before its deletion. The task's hash must still exist.

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from chronosd.broker.keys import GROUP
-from chronosd.broker.tasks import consume
+from chronosd.broker.tasks import consume, finish
 from chronosd.broker.tasks.limits import Limit, count_startable
 from tests.support.queues.indexed import Indexed
 
@@ -25,6 +25,54 @@ def test_priority_goes_first_then_keys_take_turns_and_within_a_key_the_oldest_st
     assert q.fetch() == ["d1", "d2", "a1", "b1", "_1", "a2", "b2", "_2", "a3", "c1"]
     assert [q.running[one].flow.key for one in ("a1", "_1")] == ["a", None]
     q.bench.look().check()
+
+
+def give_back(q, *ids, attempt=b""):
+    runs = [finish.Requeued(q.end(task_id).entry, task_id, attempt=attempt) for task_id in ids]
+    q.bench.run(finish.requeue(q.queue, runs))
+
+
+@pytest.mark.parametrize("limit", [{}, {"max_in_flight": 4}])
+@pytest.mark.parametrize("count", [1, 3, 100])
+def test_a_task_that_is_returned_unstarted_keeps_its_rank_within_its_key(q, limit, count):
+    if limit:
+        q.limit(**limit)
+    ids = [f"a{number}" for number in range(9)]
+    q.add(*ids)
+    assert q.fetch(4) == ids[:4]
+    give_back(q, "a2", "a3")
+    give_back(q, "a0", "a1")
+    assert q.fetch(2) == ids[:2]
+    give_back(q, "a1", "a0")
+    q.add("a!", priority=1)
+    order = []
+    while found := q.fetch(count):
+        order += found
+        q.done(*found)
+    assert (order, q.redis.exists(q.queue.returned)) == (["a!", *ids], 0)
+    q.bench.look().check()
+
+
+def test_a_returned_task_keeps_its_rank_in_a_rebuilt_index_but_not_after_it_has_started(q):
+    q.add("a1", "a2", "a3", "a4")
+    give_back(q, *q.fetch(2))
+    q.maintain()
+    q.redis.delete(q.queue.waiting)
+    assert q.maintain().is_rebuilt
+    assert q.fetch(2) == ["a1", "a2"]
+    give_back(q, "a1", attempt=b"{}")
+    assert q.drain() == ["a3", "a4", "a1"]
+
+
+def test_a_returned_task_that_another_version_has_run_is_skipped(q):
+    q.add("a1", "a2", "a3")
+    give_back(q, *q.fetch(1))
+    q.maintain()
+    q.redis.rename(q.queue.returned, f"{q.queue.returned}:unknown")
+    assert q.drain() == ["a2", "a3", "a1"]
+    q.redis.rename(f"{q.queue.returned}:unknown", q.queue.returned)
+    q.add("a4")
+    assert (q.drain(), q.redis.exists(q.queue.returned)) == (["a4"], 0)
 
 
 class Model:
