@@ -106,6 +106,6 @@ def test_an_event_is_named_after_the_kind_unless_the_handler_has_chosen_a_name(s
 
 
 def test_the_middleware_of_the_manual_opens_a_span(start):
-    app = start(1.0, middleware=["shop.tracing:traced"])
+    app = start(1.0, middleware=["shop.tracing:traced", "shop.tracing:traced_async"])
     assert app.call("traced") is True
     assert names(app, ["plain"]) == {"plain": "plain"}

@@ -17,7 +17,7 @@ def site(request, tmp_path_factory):
     config = {
         "workers": 1,
         "handlers": ["tests.daemon.enqueueing.tasks"],
-        "middleware": ["tests.daemon.enqueueing.tasks:activate_tenant"],
+        "middleware": [f"tests.daemon.enqueueing.tasks:activate_tenant{form}" for form in ("", "_async")],
         "queues": ["default", "a", "b", "c"],
         "on_dead_letter": {"kind": "site:dead", "queue": "c"},
     }

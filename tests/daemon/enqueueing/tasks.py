@@ -15,6 +15,10 @@ def activate_tenant(task, call_next):
     return call_next(task)
 
 
+async def activate_tenant_async(task, call_next):
+    return await activate_tenant(task, call_next)
+
+
 @handler(retention="1h", queue="a")
 async def report():
     task = current_task()

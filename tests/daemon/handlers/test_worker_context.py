@@ -37,6 +37,9 @@ def _souter(task: Task[Any], call_next: Any) -> Any:
     local.value = threading.get_ident()
     return ["sync", call_next(task)]
 
+def _sinner(task: Task[Any], call_next: Any) -> Any:
+    return call_next(task)
+
 async def given(task: Task[Any]) -> Any:
     return task.args
 
@@ -49,7 +52,8 @@ def thread(task: Task[Any]) -> Any:
 
 
 def test_middleware_wraps_handlers_of_its_own_sort_the_first_outermost(worker: MakeWorker) -> None:
-    one = worker(MIDDLEWARE, middleware=["{module}:_aouter", "{module}:_souter", "{module}:_ainner"]).start()
+    layers = ["{module}:_aouter", "{module}:_souter", "{module}:_ainner", "{module}:_sinner"]
+    one = worker(MIDDLEWARE, middleware=layers).start()
     given = one.enqueue("given", 1, retention="1h")
     thread = one.enqueue("thread", 1, retention="1h")
     raises = one.enqueue("raises")

@@ -163,7 +163,7 @@ def test_a_retry_gets_the_stored_results_and_calls_nothing_again(worker: MakeWor
     one.wait_settled()
     assert sorted(call.note for call in one.ledger.entries("call")) == ["first", "left", "right"]
     first, second = (values.note for values in one.ledger.entries("values"))
-    assert first == second
+    assert first == second == "[('first', 1), ('left', 1), ('right', 1)]"
     assert one.hash(task_id) == {}
 
 
@@ -241,7 +241,7 @@ def test_steps_can_be_called_in_threads_and_event_loops_of_the_handler(worker: M
     one.enqueue("in_threads")
     one.wait_settled()
     (values,) = one.ledger.entries("values")
-    assert values.note == "[['first', 1], ('left', 1), ('right', 1)]"
+    assert values.note == "[('first', 1), ('left', 1), ('right', 1)]"
 
 
 def test_a_task_whose_handler_does_not_await_a_step_is_archived(worker: MakeWorker) -> None:

@@ -11,7 +11,8 @@ from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
 import asyncio, os
-from pydantic import BaseModel, SecretStr
+from typing import Annotated
+from pydantic import BaseModel, PlainSerializer, SecretStr
 from chronosd import RetryIn, current_task, handler
 
 class Invoice(BaseModel):
@@ -30,6 +31,10 @@ def flaky():
 @handler("unstorable")
 def unstorable():
     return {"token": SecretStr("hunter2"), "file": object(), "nan": float("nan")}
+
+@handler("masked")
+def masked() -> Annotated[str, PlainSerializer(len)]:
+    return "hunter2"
 
 @handler("fail")
 async def fail():
@@ -235,3 +240,10 @@ def test_an_in_process_worker_on_a_cluster_keeps_records_on_each_node(cluster, n
         assert {task.queue: task.result for task in found} == {q: str(2 * n) for n, q in enumerate(queues)}
         assert set(inspector.erase_ended_tasks()) == set(queues)
         assert not inspector.ended_tasks().tasks
+
+
+def test_a_record_never_has_a_result_without_its_serializer(start, client, inspector):
+    start()
+    discarded, kept = client.enqueue("masked"), client.enqueue("masked", retention="1h")
+    found = records(inspector, 2)
+    assert (found[discarded.id].result, found[kept.id].result) == ("<str>", "7")

@@ -157,7 +157,8 @@ def test_the_check_warns_of_likely_mistakes(project):
         @handler(queue="defualt", cron="*/45 * * * *")
         def f(n: "int" = 1, user: "User" = None) -> "Report": ...
     """
-    report = check_imports(project(source, more="schedules: {a: {kind: orders.f, every: 1h, args: {m: 1}}}"))
+    more = "schedules: {a: {kind: orders.f, every: 1h, queue: default, args: {m: 1}}}"
+    report = check_imports(project(source, more=more))
     assert (report.problems, report.handlers["orders.f"]["args"]) == ([], "(n, user)")
     for part in (
         "parameter user takes only JSON",

@@ -9,7 +9,7 @@ import pytest
 
 from chronosd import ConfigError, PayloadTooLarge, RetryIn, TaskFailed, connect, handler
 from chronosd.broker.tasks.cancel import Cancellation
-from chronosd.errors import InvalidPayload
+from chronosd.errors import InvalidTask
 from chronosd.testing import AsyncRecordingClient, Failed, Postponed, RecordingClient, Rejected, Succeeded
 from tests.support.apps.application import own_application as own_application
 from tests.support.apps.application import write_files
@@ -37,6 +37,9 @@ APP = """
         events.append(f"around {task.kind}")
         return call_next(task)
 
+    async def passing(task, call_next):
+        return await call_next(task)
+
     @handler("look", retention="1h")
     def look():
         seen = tenant.get()
@@ -63,7 +66,7 @@ FILE = """
     queues: [default]
     handlers: [inline_app, {fail: {retry_on: []}}]
     setup: inline_app:setup
-    middleware: [inline_app:around]
+    middleware: [inline_app:around, inline_app:passing]
     lifespan: inline_app:lifespan
     max_payload: 2KiB
 """
@@ -157,7 +160,7 @@ def test_raise_errors_raises_the_exception_of_the_handler_with_its_stack(file):
     with RecordingClient.from_config(file, inline=True, raise_errors=True) as client:
         with pytest.raises(KeyError, match="gone") as caught:
             client.enqueue("fail", task_id="t1")
-        with pytest.raises(InvalidPayload, match="exits"):
+        with pytest.raises(InvalidTask, match="exits"):
             client.enqueue("fail", {"exits": "maybe"})
     assert caught.traceback[-1].name == "fail"
     assert caught.value.__notes__ == ["in task t1 of kind fail"]

@@ -121,7 +121,7 @@ END_TO_END = """
 
     def test_environment(monkeypatch):
         monkeypatch.setenv("CHRONOSD_REDIS_URL", URL)
-        Client(namespace=NAMESPACE, timeout=180).enqueue("add", queue="unserved")
+        Client(namespace=NAMESPACE, timeout=180).enqueue(add.bind(1, 1), queue="unserved")
 
     @pytest.fixture(scope="class")
     def worker():
