@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -32,6 +32,15 @@ def without_requests(result: T) -> Generator[Any, Any, T]:
     """Returns a procedure that sends no Redis commands and returns ``result``."""
     yield from ()
     return result
+
+
+def _is_overdue(wait: Wait) -> bool:
+    return 0 < wait.until <= time.time()
+
+
+def _has_open_wait(fields: Mapping[str, bytes], signal: str) -> bool:
+    waits = filter(None, (Wait.of(raw) for field, raw in fields.items() if field.startswith(Field.STEP)))
+    return any(wait.signal == signal and not wait.is_decided and not _is_overdue(wait) for wait in waits)
 
 
 class RecordedWaits(Waits):
@@ -137,13 +146,15 @@ class RecordedWaits(Waits):
             return state.label if state else "absent"
         known, count = fields.get(signal_field(name)), int(fields.get(signal_count_field(name), 0))
         wait = Wait.of(fields.get(Field.STEP + name, b""))
-        is_late, position = bool(not known and not count and wait and 0 < wait.until <= time.time()), 1
-        if append:
-            position = (count or 1) + 1 if known or count or is_late else 1
-        elif count or known not in (None, NO_VALUE):
-            return "duplicate"
-        elif known or is_late:
-            return "timed out"
+        is_overdue = bool(wait and _is_overdue(wait))
+        if not append:
+            positions = range(1, (count or 1) + 1)
+            if any(fields.get(signal_field(name, at), NO_VALUE) != NO_VALUE for at in positions):
+                return "duplicate"
+            if (known or is_overdue) and not _has_open_wait(fields, name):
+                return "timed out"
+        is_late = not known and not count and is_overdue
+        position = (count or 1) + 1 if known or count or is_late else 1
         if is_late:
             fields[signal_field(name)] = NO_VALUE
             self._wake(record, signal_field(name))

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from chronosd import SignalTooLate, State, Task
+from chronosd import Signal, SignalTooLate, State, Task
 from chronosd.broker import server
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import Wait
@@ -78,6 +78,51 @@ def test_a_signal_after_the_timeout_is_late_before_the_task_has_woken(flow, pare
     assert (parent.field("signal:late"), flow.state(parent.id)) == (None, State.RETRY)
     assert flow.client.signal(parent.id, "in time")
     assert flow.client.signal(parent.id, "endless")
+
+
+def reminds(task):
+    return task.wait_for("approval", timeout=0) or task.wait_for(
+        "again", signal="approval", timeout="1h", type=int
+    )
+
+
+def races(task):
+    return task.wait_for("approval", timeout=0) or task.first("again", {"yes": Signal("approval", int)})[1]
+
+
+@pytest.mark.parametrize("program", [reminds, races])
+@pytest.mark.parametrize("is_awake", [False, True])
+@pytest.mark.parametrize("wrong_values", [0, 2])
+def test_a_later_wait_gets_the_signal_for_which_the_first_has_timed_out(
+    flow, parent, program, is_awake, wrong_values
+):
+    for _ in range(wrong_values):
+        parent.sleep(parent.attempt(program))
+        assert flow.client.signal(parent.id, "approval", "wrong")
+        parent.run = flow.take(parent.id)
+    parent.sleep(parent.attempt(program))
+    if is_awake:
+        flow.redis.hdel(parent.queue.task(parent.id), Field.AWAITS, Field.AWAITS_ANY)
+    assert [flow.client.signal(parent.id, "approval", value) for value in (7, 8)] == [True, False]
+    assert flow.state(parent.id) is (State.RETRY if is_awake else State.PENDING)
+    assert parent.attempt(program) == 7
+
+
+@pytest.mark.parametrize("later", [Wait(signal="approval", until=1.0), Wait(signal="other")])
+def test_a_signal_is_late_if_no_later_wait_for_it_is_open(flow, parent, later):
+    parent.sleep_in({"approval": Wait(until=1.0), "again": later})
+    with pytest.raises(SignalTooLate, match="timed out"):
+        flow.client.signal(parent.id, "approval")
+
+
+def test_a_recording_client_gives_a_signal_to_a_later_wait():
+    client = RecordingClient()
+    client.enqueue("parent")
+    [record], waits = client.enqueued, client.core.waits
+    later = {"approval": Wait(until=1.0), "again": Wait(signal="approval", position=2)}
+    waits.put_to_sleep(record, SimpleNamespace(fields=fields_of(later)))
+    assert [client.signal(record.id, "approval", value) for value in (7, 8)] == [True, False]
+    assert (Field.AWAITS in record._fields, record.signals) == (False, {"approval #2": 7})
 
 
 def test_a_recording_client_treats_signals_as_redis_does():
