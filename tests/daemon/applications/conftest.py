@@ -17,7 +17,7 @@ def application(daemon, client):
         kinds = re.findall(r"^(?:async )?def ([a-z]\w*)\(task[^,\n]*:$", source, re.MULTILINE)
         config = {"handlers": {kind: f"handlers:{kind}" for kind in kinds}, "log": {"format": "json"}, **keys}
         if "def lifespan" in source:
-            config["lifespan"] = "handlers:lifespan"
+            config.setdefault("lifespan", "handlers:lifespan")
         env = {"PYTHONUNBUFFERED": None, **(env or {})}
         return Application(daemon(handlers=source, config=config, env=env), client)
 

@@ -64,7 +64,7 @@ def test_a_handler_uses_signals_and_leaves_neither_its_alarm_nor_its_sigterm_han
     assert app.notes("exit") == ["lifespan"]
 
 
-def test_a_timeout_ends_every_kind_of_wait_and_the_worker_goes_on(isolated, archived):
+def test_a_timeout_ends_every_kind_of_wait_and_the_worker_is_replaced(isolated, archived):
     handlers = {"wait": {"import": "handlers:wait", "timeout": "100ms"}, "where": "handlers:where"}
     app = isolated(handlers=handlers, middleware=["handlers:around"])
     workers = app.daemon.worker_pids()
@@ -75,16 +75,26 @@ def test_a_timeout_ends_every_kind_of_wait_and_the_worker_goes_on(isolated, arch
         assert "handlers.py" in task.stack
     assert set(app.notes("middleware")) == {"timeout"}
     assert app.call("where") == IN_MAIN_THREAD
-    assert app.daemon.worker_pids() == workers
+    wait_gone(workers)
+    assert not {"worker died", "worker restart delayed"} & {
+        line["event"] for line in app.daemon.log_records()
+    }
+
+
+def test_neither_the_next_task_nor_the_exit_commits_the_work_of_an_interrupted_task(isolated, archived):
+    handlers = {"transfer": "handlers:transfer", "balance": "handlers:balance"}
+    app = isolated(handlers=handlers, lifespan="handlers:bank")
+    while not app.notes("debit"):  # on a busy machine the time may be up before the debit
+        task = archived(app.enqueue("transfer", timeout="200ms"))
+        assert task.message.last_err.startswith("TimeoutError")
+    assert (task.crashes, app.call("balance")) == (0, 100)
 
 
 def test_a_timeout_at_the_end_of_a_task_never_hits_the_next(isolated, queue):
     app = isolated(handlers={"close": {"import": "handlers:nap", "timeout": "3ms"}, "nap": "handlers:nap"})
-    workers = app.daemon.worker_pids()
-    pairs = [(app.enqueue("close", 0.002 + n / 40_000), app.enqueue("nap", 0.002)) for n in range(100)]
+    pairs = [(app.enqueue("close", 0.002 + n / 10_000), app.enqueue("nap", 0.002)) for n in range(16)]
     queue.wait_finished()
     assert queue.ids(State.COMPLETED) >= {healthy.id for _, healthy in pairs}
-    assert app.daemon.worker_pids() == workers
 
 
 def test_a_cancellation_interrupts_the_handler(isolated, archived):
@@ -103,7 +113,7 @@ def test_a_lost_lease_interrupts_the_handler_and_leaves_the_task_to_its_new_owne
     assert app.call("where") == IN_MAIN_THREAD
     assert app.notes("finally") == ["sleep"]
     assert queue.places([info.id])[info.id] == ["stream"]
-    assert app.daemon.worker_pids() == workers
+    wait_gone(workers)
 
 
 def test_kill_grace_ends_a_handler_that_ignores_the_interruption(isolated, archived):

@@ -1,6 +1,7 @@
 """Handlers that need the main thread, or are interrupted in it."""
 
 import asyncio
+import atexit
 import ctypes
 import itertools
 import logging
@@ -8,6 +9,7 @@ import os
 import re
 import signal
 import socket
+import sqlite3
 import subprocess
 import threading
 import time
@@ -104,6 +106,25 @@ def wait(task):
     finally:
         time.sleep(0.03)  # a second interruption would end the cleanup
         ledger.write("finally", task.id, note=task.args)
+
+
+@asynccontextmanager
+async def bank():
+    with sqlite3.connect("bank.db", check_same_thread=False) as connection:  # commits at its end
+        connection.execute("CREATE TABLE IF NOT EXISTS account AS SELECT 100 AS balance")
+        atexit.register(connection.commit)
+        yield connection
+
+
+def transfer(task):
+    task.state.execute("UPDATE account SET balance = balance - 30")
+    ledger.write("debit", task.id, note="30")
+    time.sleep(600)
+
+
+def balance(task):
+    task.state.commit()
+    return task.state.execute("SELECT balance FROM account").fetchone()[0]
 
 
 def nap(task):
