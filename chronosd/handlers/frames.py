@@ -1,10 +1,12 @@
-"""Formats the frames of a stack as Python prints them, each with its source line."""
+"""Finds the frames of a handler's stack, and formats frames and their source lines as Python does."""
 
 from __future__ import annotations
 
 import io
 import os
 import re
+import sys
+from collections.abc import Iterator
 from functools import lru_cache
 from itertools import islice
 from stat import S_ISREG
@@ -38,6 +40,15 @@ def frame(path: str, line: int, function: str, source_folder: str = "") -> str:
 def is_of_handlers(call: FrameType) -> bool:
     """Whether a frame runs code of the package ``chronosd.handlers``, such as the implementation of steps."""
     return str(call.f_globals.get("__name__")).startswith("chronosd.handlers.")
+
+
+def calling_frames() -> Iterator[FrameType]:
+    """Yields the frames of the current thread or branch, up to the code that has called the handler."""
+    callers = ("chronosd.worker.", "chronosd.testing.", "asyncio.events")
+    call = sys._getframe().f_back  # every step calls this, and `walk_stack` would compute line numbers
+    while call is not None and not str(call.f_globals.get("__name__")).startswith(callers):
+        yield call
+        call = call.f_back
 
 
 def clean(text: str) -> str:

@@ -24,9 +24,12 @@ run the plain code that follows the step, which is new work. Other handlers do n
 
 from __future__ import annotations
 
+import ast
 import asyncio
+import linecache
 import sys
 from collections.abc import Collection, Iterable, Mapping
+from functools import lru_cache
 from traceback import walk_tb
 from types import FrameType, FunctionType
 from typing import Any, Final
@@ -44,6 +47,7 @@ from chronosd.broker.tasks.steps import (
 )
 from chronosd.errors import Interrupted, Sleep
 from chronosd.handlers.durable.branches import Branch, awaiting, errors_in
+from chronosd.handlers.frames import calling_frames
 
 _CANCELLATIONS: Final = frozenset({"CancelledError", "Interrupted", "get_cancelled_exc_class"})
 _MAX_LINKS: Final = 1000
@@ -491,6 +495,27 @@ def is_cancellation(error: BaseException | None) -> bool:
 def is_handling_cancellation() -> bool:
     """Whether this code runs in an ``except`` or ``finally`` block that a cancellation has led to."""
     return _follow_cancellation([sys.exception()])
+
+
+def is_in_finally() -> bool:
+    """Whether this code runs in a ``finally`` block of the handler, even if no exception has led there."""
+    return any(
+        frame.f_lineno in lines
+        for frame in calling_frames()
+        if not str(frame.f_globals.get("__name__")).startswith("chronosd.")
+        for lines in _finally_blocks(frame.f_code.co_filename)
+    )
+
+
+@lru_cache(maxsize=64)
+def _finally_blocks(path: str) -> list[range]:
+    """Returns the line numbers of each ``finally`` block in a source file."""
+    try:
+        tree = ast.parse("".join(linecache.getlines(path)))
+    except SyntaxError:  # the file is a template, or has been edited
+        return []
+    blocks = (node.finalbody for node in ast.walk(tree) if isinstance(node, ast.Try | ast.TryStar))
+    return [range(block[0].lineno, (block[-1].end_lineno or 0) + 1) for block in blocks if block]
 
 
 def _follow_cancellation(errors: list[BaseException | None], *, or_sleep: bool = False) -> bool:

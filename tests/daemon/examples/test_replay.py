@@ -16,7 +16,7 @@ EXAMPLES = re.findall(
 DEAD_LETTERS = {
     "slow": "compensated",
     "notify": None,
-    "convert": None,
+    "convert": "compensated",
     "order": "cancelled",
 }
 """Their decisions. The other examples succeed."""

@@ -11,7 +11,7 @@ from enum import StrEnum
 
 import pytest
 
-from chronosd import Chain, Signal, SkipRetry, State, TaskFailed, Worker, current_task, handler
+from chronosd import Chain, RetryIn, Signal, SkipRetry, State, TaskFailed, Worker, current_task, handler
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.client.core import Core
 from chronosd.errors import Interrupted, TaskNotResumable
@@ -683,8 +683,9 @@ async def audited_trip(task):
         async with asyncio.TaskGroup() as group:
             group.create_task(run("hotel"))
             group.create_task(task.step("flight", flight, lambda: attempts["hotel"]))
-    finally:
+    except ExceptionGroup:
         await step("audit")
+        raise RetryIn(0) from None
 
 
 def test_a_retry_starts_the_cancelled_child_anew(worker, client, inspector):

@@ -503,7 +503,7 @@ def marking(task):
     try:
         step("mail")
     except Exception:
-        step("mark failed")
+        effects.append("mark failed")  # plain code, because it undoes nothing
         raise
 
 

@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -370,20 +370,6 @@ def test_a_background_branch_of_a_handler_that_has_succeeded_may_run_its_step():
     assert (in_a_loop_that_goes_on(handler, afterwards), effects) == (Succeeded(), ["work", "audit"])
 
 
-def test_an_error_runs_finally_before_the_retry_and_the_warning_advises_a_child(caplog):
-    def handler(task):
-        try:
-            task.step("work", fail_once, "work")
-        finally:
-            step("release")
-
-    attempts = Attempts(handler)
-    assert isinstance(attempts.one(), Failed)
-    assert not has_clean_up(attempts.fields)
-    assert (attempts.one(), effects) == (Succeeded(), ["work", "release", "work"])
-    assert "run its work as a child with task.run" in caplog.text
-
-
 def failing_step():
     current_task().step("ship", fail_once, "ship")
 
@@ -473,7 +459,7 @@ def rejected_after_a_final_error():
         (giving_up, Rejected, True),
         (giving_up_later, Rejected, True),
         (giving_up_without_a_reaction, Rejected, False),
-        (marking_the_failure, Failed, False),
+        (marking_the_failure, Rejected, True),
         (rejected_after_a_final_error, Rejected, False),
     ],
 )
@@ -535,3 +521,41 @@ def test_a_step_that_cannot_be_called_warns_once_and_its_error_can_be_caught(cap
     (warning,) = caplog.messages
     assert warning.startswith("step 'notify' was not called: pydantic cannot validate")
     assert "call the function from one that returns JSON data" in warning
+
+
+def cancel():
+    current_task().stored.ledger.store.stopped_by = "request"
+
+
+def releasing_in_finally():
+    try:
+        current_task().step("work", cancel)
+    finally:
+        step("unlock")
+        step("release")
+
+
+@contextmanager
+def lock():
+    try:
+        yield
+    finally:
+        step("unlock")
+        step("release")
+
+
+def releasing_in_a_context_manager():
+    with lock():
+        current_task().step("work", cancel)
+
+
+@pytest.mark.parametrize("program", [releasing_in_finally, releasing_in_a_context_manager])
+@pytest.mark.parametrize("goes_on", [False, True])
+def test_a_thread_that_is_cancelled_in_the_last_step_of_try_runs_its_finally(program, goes_on):
+    def handler(task):
+        program()
+        if goes_on:
+            step("mail")
+
+    outcome = Attempts(handler).one()
+    assert (effects, outcome == Succeeded()) == (["unlock", "release"], not goes_on)

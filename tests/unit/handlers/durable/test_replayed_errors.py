@@ -122,7 +122,7 @@ def upload(rows):
 
 
 @pytest.mark.parametrize("reacts_in_block", [True, False])
-def test_an_error_that_passes_a_finally_block_retries_no_other_step(reacts_in_block):
+def test_an_error_that_passes_a_finally_block_reruns_no_other_step(reacts_in_block):
     service = Service(charge=1, mail=1)
 
     def handler(task):
@@ -141,8 +141,8 @@ def test_an_error_that_passes_a_finally_block_retries_no_other_step(reacts_in_bl
             service.step(task, "audit")
 
     attempts = Attempts(handler)
-    assert isinstance(attempts.one(), Failed)
-    assert attempts.one() == Succeeded()
+    assert isinstance(attempts.one(), Rejected)
+    assert attempts.one() == Succeeded(), "a rerun"
     assert service.calls == ["charge", "cancel", "mail", "audit", "mail"]
 
 

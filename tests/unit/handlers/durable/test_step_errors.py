@@ -220,13 +220,6 @@ def test_a_crash_during_the_compensation_does_not_repeat_the_step():
     assert_idempotent(handler)
 
 
-async def passes_it_on(task, service):
-    try:
-        await service.step(task, "a")
-    finally:
-        await service.step(task, "log")
-
-
 async def postpones(task, service):
     try:
         await service.step(task, "a")
@@ -263,7 +256,7 @@ async def nests(task, service):
         raise
 
 
-@pytest.mark.parametrize("body", [passes_it_on, postpones, raises_later, gathers, groups, nests])
+@pytest.mark.parametrize("body", [postpones, raises_later, gathers, groups, nests])
 def test_a_step_that_has_failed_its_attempt_is_called_at_the_first_retry(body, caplog):
     service = Service(a=1, b=1)
 
@@ -274,7 +267,7 @@ def test_a_step_that_has_failed_its_attempt_is_called_at_the_first_retry(body, c
     assert isinstance(attempts.until_awake(), Failed | Postponed)
     assert attempts.one() == Succeeded()
     assert service.calls.count("a") == 2
-    has_acted = body in (passes_it_on, postpones)
+    has_acted = body is postpones
     assert ["in reaction to its error" in text for text in caplog.messages] == [True] * has_acted
 
 
