@@ -77,5 +77,37 @@ CHANGES = (
     Change("pass `chronosd enqueue` a number that a float would round, or a kind with serializers"),
     Change("list kinds under `http.enqueue`"),
     Change("keep a `history` of Celery's tasks, and a secret follows a long argument"),
+    Change("enqueue by name, and have not set `declarations`"),
+    Change("omit `queue` in a schedule or `on_dead_letter` of the file, and the function declares a queue"),
+    Change("pass `reuse_id=False` without a retention"),
+    Change("run a step or child in `except` or `finally`, and rely on a retry after that block's error"),
+    Change("run sync handlers in a named pool with `concurrency: 1`, and they time out or are cancelled"),
+    Change("call a function's `enqueue` inside Django's `atomic`, or with `ATOMIC_REQUESTS`"),
+    Change(
+        "use `enqueue_on_commit`, `transaction=` with an alias, or the backend's `on_commit`, and a"
+        " database has no outbox table"
+    ),
+    Change("call a step or wait, or set the cursor, inside `atomic`"),
+    Change("get a warning that the tasks of a Django module are not loaded because of an error"),
+    Change(
+        "change or remove the default of a function's parameter, read it from `task.args`, or handle the kind in Go"
+    ),
+    Change("send a field that the handler's model, dataclass or TypedDict lacks"),
+    Change(
+        "have a serializer on a parameter, a result, a TypedDict or a plain dataclass, or pass a `Kind` a"
+        " dict for a model with one"
+    ),
+    Change("declare or pass `unique` or `debounce` for an encrypted argument"),
+    Change(
+        "get the warning that a `key` or `debounce_key` is a constant, that an argument loses a field, or"
+        " that a delay looks like a Unix time"
+    ),
+    Change("list more sync than async `middleware` and have an async handler, or the reverse"),
+    Change(
+        "keep a renamed function's old kind, with a `per_kind` limit or an override for only one of the"
+        " two kinds"
+    ),
+    Change("return a `Decimal`, date, UUID, path, tuple or bytes from a step without a return type"),
+    Change("have end-to-end tests that use chronosd's fixtures and pass the real server's URL to a client"),
     Change("go back with `celery`"),
 )

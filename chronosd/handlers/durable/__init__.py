@@ -25,6 +25,7 @@ lease or the task's cancellation.
 
     steps               `Task.step`, the cursor and progress: the entry point
     cursor, progress    encode a cursor and a progress report
+    kept_types          keeps types such as Decimal in a cursor, and in a step's result without a return type
     waits               `Task.sleep`, and the common part of the waits in :mod:`chronosd.client.waits`
     ledger              what earlier attempts have stored, and the rules that steps and waits share
     calls               drives I/O that is written once for sync and async handlers
@@ -44,5 +45,4 @@ lease or the task's cancellation.
 
     step_types          reports a name that was stored by another type of step
     unawaited           reports a missing ``await``
-    transactions        warns of a wait within a database transaction
 """

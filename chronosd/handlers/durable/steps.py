@@ -1,7 +1,7 @@
 """Implements the steps, the cursor and the progress reports of `chronosd.Task`.
 
 A step's result is stored before the handler gets it. The handler's value is always read from the stored JSON,
-even the first time, because otherwise a tuple would become a list only after a crash.
+even the first time, because otherwise a dataclass would become a dict only after a crash.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Hashable, Mapping
 from datetime import timedelta
 from typing import Any, NamedTuple
 
+from chronosd import framework
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.signal_fields import result_of
 from chronosd.broker.tasks.steps import LEFT_PATH
@@ -32,6 +33,7 @@ from chronosd.errors import (
 from chronosd.handlers import spans
 from chronosd.handlers.durable import endings
 from chronosd.handlers.durable.cursor import cursor_fields, read_cursor
+from chronosd.handlers.durable.kept_types import step_types_note, with_step_types
 from chronosd.handlers.durable.ledger import MAX_VALUE, Ledger, Store
 from chronosd.handlers.durable.parking import Work
 from chronosd.handlers.durable.progress import encode_progress
@@ -81,6 +83,8 @@ class Steps:
         self.ledger = Ledger(fields, store)
         self.waits = Waits(self.ledger)
         self._fields, self._store = self.ledger.fields, store
+        self._notes = dict(fields)
+        """The stored fields, among which `with_step_types` finds its notes."""
         self.max_payload = 0
         """The setting ``max_payload``, in bytes.
 
@@ -261,9 +265,10 @@ class Steps:
         if refusal:
             ledger.refuse(step.name, SkipRetry(refusal))
         try:
-            return step.read(raw)
+            value = step.read(raw)
         except InvalidPayload as error:
             ledger.refuse(step.name, error)
+        return with_step_types(step.name, raw, value, self._notes) if step.result_type is Any else value
 
     def _encoded(self, step: _Step, work: Work, value: Any) -> tuple[bytes, str]:
         """Encodes a step's result. Returns its JSON, and an error text that is normally empty.
@@ -279,14 +284,17 @@ class Steps:
             # Even an altered or ill-typed result is stored, so that a rerun does not repeat the step.
             raw = encode_as(step.result_type, value, "result", max_bytes, must_fit=False)
         except ValueChanged as error:
-            raw = encode_unchecked(value)
+            raw = encode_unchecked(value, step.result_type)
             refusal = f"step {name!r} was called, but its result changed when it was stored: {error}"
         except PayloadTooLarge as error:
             advice = "raise max_payload, or store the data elsewhere and return its key"
             self.ledger.refuse_to_store(name, f"{error}; {advice}")
         except Exception as error:  # the application's serialisers may raise anything
             self.ledger.refuse_to_store(name, str(error))
-        self.ledger.count(name, raw)
+        note = step_types_note(name, value, raw) if step.result_type is Any and not refusal else {}
+        self.ledger.count(name, b"".join((raw, *note.values())))
+        self._notes |= note
+        self.ledger.store_soon(note)  # so that it is written no later than the result
         return raw, refusal
 
     def sleep(self, name: str, delay: str | float | timedelta) -> Awaitable[None]:
@@ -304,6 +312,11 @@ class Steps:
     @cursor.setter
     def cursor(self, value: Any) -> None:
         self.ledger.check_running()  # otherwise the next attempt would skip the iteration that sleeps
+        if framework.is_in_own_transaction():
+            raise SkipRetry(
+                "task.cursor is inside transaction.atomic, but a rollback cannot undo a stored cursor; set it"
+                " after the block"
+            )
         fields = cursor_fields(value, MAX_VALUE, had_types=Field.CURSOR_TYPES in self._fields)
         self._fields.update(fields)
         if self._store is not None:
@@ -367,7 +380,10 @@ def cause_of(task: Task[Any], error: BaseException) -> BaseException:
 
 def fields_of(results: Mapping[str, Any], cursor: Any = None) -> dict[str, bytes]:
     """Encodes step results and a value of ``task.cursor`` as hash fields, for the test clients."""
-    fields = {Field.STEP + name: encode_unchecked(value) for name, value in results.items()}
+    fields: dict[str, bytes] = {}
+    for name, value in results.items():
+        raw = encode_unchecked(value)
+        fields |= {Field.STEP + name: raw, **step_types_note(name, value, raw)}
     return fields if cursor is None else fields | cursor_fields(cursor, MAX_VALUE)
 
 

@@ -57,7 +57,12 @@ def test_a_task_is_enqueued_when_the_transaction_has_committed() -> None:
 
 
 @pytest.mark.parametrize(
-    "call", [lambda task: task.step("save", pytest.fail), lambda task: task.sleep("nap", 60)]
+    "call",
+    [
+        lambda task: task.step("save", pytest.fail),
+        lambda task: task.sleep("nap", 60),
+        lambda task: setattr(task, "cursor", 1),
+    ],
 )
 def test_a_step_or_wait_inside_a_transaction_is_rejected_before_it_begins(call: Any) -> None:
     from django.db import transaction
