@@ -61,9 +61,9 @@ def test_nothing_is_left_open_when_a_loop_ends_although_nobody_closed_the_client
 ) -> None:
     code = """
 import asyncio, gc, os, sys, warnings
-from chronosd import AsyncClient
+from chronosd import AsyncClient, Kind
 client = AsyncClient(sys.argv[1], namespace=sys.argv[2], timeout=60)
-async def main(): await client.enqueue("k", {})
+async def main(): await client.enqueue(Kind("k"), {})
 asyncio.run(main())
 gc.collect()
 before = len(os.listdir("/proc/self/fd"))
@@ -163,7 +163,9 @@ def test_a_silent_server_holds_every_caller_for_no_longer_than_the_timeout(
     run: Run, proxy: Proxy, namespace: str, mode: Any, connected: bool
 ) -> None:
     async def main() -> None:
-        async with AsyncClient(proxy.url, namespace=namespace, timeout=DEADLINE_S) as client:
+        # Calls that share the first read of the declarations would fail with it, before their own timeout.
+        options: Any = {"namespace": namespace, "timeout": DEADLINE_S, "declarations": False}
+        async with AsyncClient(proxy.url, **options) as client:
             if connected:
                 await client.enqueue("k", {})
             proxy.mode = mode
@@ -356,6 +358,7 @@ def test_a_client_of_the_file_uses_its_server_and_namespace_and_warns_of_other_q
     path = tmp_path / "chronos.yaml"
     path.write_text(
         f"namespace: {namespace}\nredis: {json.dumps(redis_url)}\nqueues: [default]\nhandlers: {{k: 'a:b'}}\n"
+        "declarations: false\n"
     )
 
     async def main() -> None:

@@ -518,6 +518,7 @@ def test_a_client_of_the_file_warns_once_of_each_queue_that_the_file_does_not_na
     path = tmp_path / "mail.yaml"
     path.write_text(
         f"namespace: {namespace}\nredis: {redis_url}\nqueues: {{mail: 1}}\nhandlers: {{k: 'a:b'}}\n"
+        "declarations: false\n"
     )
     with Client.from_config(path, timeout=LONG_S) as client:
         client.enqueue("k", queue="mail")
@@ -535,7 +536,7 @@ def test_a_client_of_the_file_warns_once_of_each_kind_without_a_handler(
 ) -> None:
     """A misspelled queue was named at once, a misspelled kind only by the daemon's log."""
     path = tmp_path / "mail.yaml"
-    text = f"namespace: {namespace}\nredis: {redis_url}\nqueues: [default]\n"
+    text = f"namespace: {namespace}\nredis: {redis_url}\nqueues: [default]\ndeclarations: false\n"
     path.write_text(text + "handlers: {'email:send': 'a:b'}\n")
     with Client.from_config(path, timeout=LONG_S) as client:
         client.enqueue("email:send")

@@ -10,7 +10,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from chronosd import AsyncClient, BrokerUnavailable, Chain, Client, Group, TaskIdConflict, trace
+from chronosd import AsyncClient, BrokerUnavailable, Chain, Client, Group, Kind, TaskIdConflict, trace
 from chronosd.broker.keys import Field, Namespace
 from chronosd.testing import AsyncRecordingClient, RecordingClient
 
@@ -81,7 +81,7 @@ def test_a_refusal_of_the_server_is_an_error(call, spans):
 
 def test_a_server_that_is_down_is_an_error_without_the_password(call, spans, tmp_path):
     with pytest.raises(BrokerUnavailable):
-        call("enqueue", "job", {}, url=f"unix://:hunter2@{tmp_path}/none")
+        call("enqueue", Kind("job"), {}, url=f"unix://:hunter2@{tmp_path}/none")
     (span,) = spans()
     assert span.status.status_code is api.StatusCode.ERROR
     assert span.attributes["error.type"] == "chronosd.errors.BrokerUnavailable"

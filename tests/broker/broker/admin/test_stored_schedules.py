@@ -502,7 +502,7 @@ def test_an_unserved_queue_gets_one_warning(
     stage.run(server.announce(stage.namespace, "host-1", 30, ["mail"]))
     with caplog.at_level(logging.WARNING, "chronosd.client"):
         for name, queue in (("a", "mail"), ("b", "mial"), ("c", "mial")):
-            client.schedule(name, "k", every="1h", queue=queue)
+            client.schedule(name, Kind("k"), every="1h", queue=queue)
     assert caplog.messages == [
         "schedule b does not fire until a daemon serves its queue \"mial\" (did you mean 'mail'?)"
     ]
