@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property, lru_cache
+from types import GenericAlias
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
@@ -25,10 +26,6 @@ _DATA = ("default", "expected", "members", "metadata", "config", "definitions", 
 _SAMPLES = ("1234", b"1234", 1234, {"sample": "1234"})
 
 
-class _NoSchema(Exception):
-    """pydantic cannot handle a type, so no receiver reads it. Not cached, since a later import may help."""
-
-
 class _Serializer(NamedTuple):
     place: str
     """The field or class that has the serializer, such as ``Account.iban``; empty outside a class."""
@@ -37,7 +34,10 @@ class _Serializer(NamedTuple):
 
 
 class Writer:
-    """Converts values of one type to JSON values, with the application's serializers."""
+    """Converts values of one type to JSON values, with the application's serializers.
+
+    ``adapter`` is for a list of that type.
+    """
 
     def __init__(self, hint: Any, adapter: TypeAdapter[Any]) -> None:
         self.hint, self._adapter = hint, adapter
@@ -62,10 +62,10 @@ class Writer:
 
         if not any(isinstance(part, Iterator) for _, part in walk(value, "value")):  # readable only once
             with suppress(ValueError):
-                return self._dump(value)
+                return self._dump([value])[0]
         # Not pydantic's own messages, which quote the value.
         try:
-            return self._dump(self._adapter.validate_json(orjson.dumps(unserialized(value))))
+            return self._dump(self._adapter.validate_json(orjson.dumps([unserialized(value)])))[0]
         except ValidationError as error:
             raise ValueError(error.errors(include_input=False)[0]["msg"]) from None
         except ValueError as error:
@@ -88,11 +88,7 @@ def writer_of(hint: Any) -> Writer | None:
     try:
         return _writer(hint)
     except TypeError:  # a type that cannot be hashed
-        with suppress(_NoSchema):
-            return _writer.__wrapped__(hint)
-    except _NoSchema:
-        pass
-    return None
+        return _writer.__wrapped__(hint)
 
 
 def writers_of(hints: Mapping[str, Any]) -> dict[str, Writer]:
@@ -122,15 +118,15 @@ def check_comparable(options: Mapping[str, Any], writers: Mapping[str, Writer]) 
 def _writer(hint: Any) -> Writer | None:
     if plain_type(hint):
         return None
-    from pydantic import PydanticSchemaGenerationError, TypeAdapter
+    from pydantic import TypeAdapter
 
     try:
-        adapter: TypeAdapter[Any] = TypeAdapter(supported_type(hint))
+        # A field of an unknown class must not hide the others' serializers. Only a list accepts that setting.
+        items: Any = GenericAlias(list, (supported_type(hint),))
+        adapter: TypeAdapter[Any] = TypeAdapter(items, config={"arbitrary_types_allowed": True})
         adapter.rebuild(raise_errors=True)
-    except PydanticSchemaGenerationError:  # a class that pydantic does not know
+    except Exception:  # hooks of a model may raise anything; no receiver reads a value as such a type
         return None
-    except Exception:  # hooks of a model may raise anything
-        raise _NoSchema from None
     writer = Writer(hint, adapter)
     return writer if writer.places else None
 
@@ -151,7 +147,7 @@ def _serializers(
         function = getattr(own.get("function"), "func", own.get("function"))  # of a partial
         is_class = schema["type"] in ("model", "dataclass", "typed-dict") and "cls" in schema
         is_model = is_class and hasattr(schema["cls"], "__pydantic_fields__")
-        if function and not str(getattr(function, "__module__", "")).startswith("pydantic."):
+        if function and not _is_pydantics(function):
             methods = schema["cls"].__pydantic_decorators__.model_serializers.values() if is_model else ()
             is_method = any(method.func is function for method in methods)  # and not an annotation's
             yield _Serializer(schema["cls"].__name__ if is_method else place, is_in_model or is_method, own)
@@ -160,6 +156,11 @@ def _serializers(
         children.append((place, own.get("schema")))  # where a PlainValidator keeps the type that it replaces
     for child_place, child in children:
         yield from _serializers(child, child_place, is_in_model, references, seen)
+
+
+def _is_pydantics(function: Any) -> bool:
+    is_for_patterns = repr(function) == "operator.attrgetter('pattern')"
+    return is_for_patterns or str(getattr(function, "__module__", "")).startswith("pydantic.")
 
 
 def _children(schema: Mapping[str, Any], place: str) -> Iterator[tuple[str, Any]]:

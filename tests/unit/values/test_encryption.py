@@ -6,7 +6,7 @@ from typing import Annotated
 
 import pytest
 from cryptography.fernet import Fernet
-from pydantic import BaseModel, BeforeValidator, PlainSerializer, SecretStr, field_serializer
+from pydantic import BaseModel, BeforeValidator, PlainSerializer, PlainValidator, SecretStr, field_serializer
 from typing_extensions import TypedDict
 
 from chronosd import InvalidTask, Kind, handler
@@ -70,6 +70,7 @@ def identity(hint, **options):
 TYPES = [
     (Encrypted, IBAN),
     (Annotated[str, Encrypting()], IBAN),
+    (Annotated[str, PlainSerializer(encrypt), PlainValidator(decrypt)], IBAN),
     (Encrypted | None, IBAN),
     (list[Encrypted], [IBAN]),
     (dict[int, Encrypted], {1: IBAN}),

@@ -1,7 +1,14 @@
 """The serializers of a declared type run, and are found by name."""
 
+from collections import OrderedDict, deque
+from collections.abc import Sequence
 from dataclasses import dataclass
+from decimal import Decimal
+from http import HTTPStatus
+from ipaddress import IPv4Address
 from pathlib import Path
+from re import Pattern
+from threading import Thread
 from typing import Annotated, Generic, NewType, TypeVar
 
 import pydantic
@@ -10,7 +17,6 @@ from pydantic import BaseModel, PlainSerializer, TypeAdapter, WrapSerializer
 from typing_extensions import TypeAliasType, TypedDict
 
 from chronosd.values.round_trip import encode_unchecked
-from chronosd.values.serializers import has_serializer
 from chronosd.values.writers import writer_of
 
 MASK = PlainSerializer(lambda value: "masked")
@@ -145,11 +151,23 @@ def test_a_field_is_named_if_its_type_is_defined_later(owner):
     assert places_in(owner) == [f"{owner.__name__}.card"]
 
 
-def test_the_search_caches_nothing_of_a_model_that_cannot_be_completed_yet():
-    class Unresolved(BaseModel):
-        card: "Annotated[Missing, MASK]"  # noqa: F821 - defined below
+def test_a_part_of_an_unknown_class_hides_no_serializer():
+    assert encode_unchecked(("4111", None), tuple[Masked, Thread | None]) == b'["masked",null]'
 
-    assert places_in(Unresolved) == []
-    Unresolved.model_rebuild(_types_namespace={"Missing": Late})
-    assert has_serializer(Unresolved, "card")
-    assert places_in(Unresolved) == ["Unresolved.card"]
+
+@pytest.mark.parametrize(
+    "hint",
+    [
+        Path,
+        Decimal,
+        Sequence[int],
+        deque[int],
+        OrderedDict[str, int],
+        Pattern,
+        IPv4Address,
+        HTTPStatus,
+        Thread,
+    ],
+)
+def test_the_serializers_of_pydantic_itself_do_not_count(hint):
+    assert places_in(hint) == places_in(tuple[hint, pydantic.SecretStr, pydantic.AnyUrl]) == []
