@@ -91,7 +91,7 @@ def _key(schedule: Schedule, handler: Handler) -> str | None:
 def _hashes(schedule: Schedule, handler: Handler) -> dict[str, Any]:
     """Returns the hashes that let ``unique`` treat a schedule's task and a direct call as duplicates.
 
-    A direct call's payload includes the default arguments, so the hashes are computed with the defaults. A
+    A direct call is compared with its default arguments, so the hashes are computed with the defaults. A
     hash is left out if it equals the hash without the defaults.
     """
     declaration, hashed, found = handler.declaration, schedule.payload, {}
@@ -99,7 +99,8 @@ def _hashes(schedule: Schedule, handler: Handler) -> dict[str, Any]:
         return {}
     if (arguments := declaration.arguments) is not None:
         try:
-            values = arguments.parameters.bind((), handler.validate(schedule.payload))
+            parameters = arguments.parameters
+            values = parameters.completed(parameters.bind((), handler.validate(schedule.payload)))
             payload = arguments.encode(values)
             if payload != arguments.encode(values):
                 # Encrypted arguments differ each time, so no call equals them, and each daemon would have its
