@@ -66,7 +66,7 @@ def test_enqueue_prints_the_id_first_and_stores_what_the_options_say(shell: Shel
     before = time.time()
     done = shell(
         *("enqueue", "k", '{"a": 1}', "-q", "low", "--in", "1h", "--max-retry", "3"),
-        *("--retention", "10m", "--id", "mine", "--discard"),
+        *("--retention", "10m", "--id", "mine", "--discard", "--no-declarations"),
     )
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.split() == ["mine", "k", "low", "scheduled"]
@@ -115,7 +115,7 @@ def test_enqueue_in_json(shell: Shell) -> None:
 
 def test_an_id_in_use_is_refused_with_1(shell: Shell) -> None:
     assert shell("enqueue", "k", "--id", "mine").returncode == 0
-    done = shell("enqueue", "k", "--id", "mine")
+    done = shell("enqueue", "k", "--id", "mine", "--no-declarations")
     assert done.returncode == 1
     assert "'mine' is in use" in one_line(done)
 
@@ -125,7 +125,7 @@ def test_enqueue_warns_of_kinds_and_queues_that_the_file_does_not_know(
 ) -> None:
     (tmp_path / "chronos.yaml").write_text(
         f"redis: {redis_url}\nnamespace: {namespace}\nqueues: [default, low]\n"
-        "handlers: {'email:send': 'm:f', 'email:drop': 'm:g'}\n"
+        "handlers: {'email:send': 'm:f', 'email:drop': 'm:g'}\ndeclarations: false\n"
     )
     done = shell.plain("enqueue", "email:sned", "-q", "lwo")
     assert done.returncode == 0

@@ -196,7 +196,8 @@ def test_wrong_usage_is_one_line_and_exit_code_2(
 def test_what_cannot_be_enqueued_is_one_line_and_exit_code_2_before_redis_is_asked(
     words: list[str], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main([*words, "--redis", NOBODY]) == 2
+    # The declared options can decide whether a task is valid, so the command would read them first.
+    assert main([*words, "--redis", NOBODY, "--no-declarations"]) == 2
     assert said in error_line(capsys)
 
 
