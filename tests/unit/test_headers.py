@@ -74,5 +74,6 @@ def test_invalid_stored_headers_are_ignored(stored):
 
 
 def test_an_outbox_row_has_only_options_that_released_relays_accept():
-    task = draft_outbox_task(RecordingClient().core.drafter, "any", {}, {"headers": {"a": "b"}, "delay": 5})
+    drafter = RecordingClient(declarations=False).core.drafter
+    task = draft_outbox_task(drafter, "any", {}, {"headers": {"a": "b"}, "delay": 5})
     assert json.loads(task.row.options).keys() == {"namespace", "queue", "max_retry", "at", "trace"}

@@ -61,7 +61,7 @@ def test_a_password_file_may_have_a_bom_and_white_space(kind, guarded, tmp_path)
 
 @both_clients
 def test_a_missing_password_and_a_failing_function_are_named(kind, guarded):
-    with pytest.raises(BrokerRefused, match=r"no password was given.*was not enqueued"):
+    with pytest.raises(BrokerRefused, match=r"no password was given.*nothing was enqueued$"):
         call(kind(guarded))
     with pytest.raises(BrokerUnavailable, match="cannot get the Redis password: KeyError"):
         call(kind(guarded, password=lambda: {}["vault"]))
