@@ -18,6 +18,7 @@ from chronosd.handlers.outcome import (
     result_limit,
 )
 from chronosd.values import preview
+from chronosd.values.writers import writer_of
 from chronosd.worker.execution.error_reports import report_if_final
 from chronosd.worker.execution.run import Run
 
@@ -58,7 +59,8 @@ class ValueOutcomes:
                 run.result_text = preview.of_json(outcome.result)
             return outcome
         if self.makes_previews:
-            run.result_text = preview.of_value(value)
+            is_private = writer_of(run.handler.result_type)  # its serializer may encrypt
+            run.result_text = f"<{type(value).__name__}>" if is_private else preview.of_value(value)
         if message.kind not in self._checked_kinds:
             self._checked_kinds.add(message.kind)
             outcome = self._encode(run, value)
