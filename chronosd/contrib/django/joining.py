@@ -29,7 +29,7 @@ from chronosd.handlers.kind import Call
 _log = logging.getLogger("chronosd.client")
 
 _IN_ERROR: Final = 3
-"""libpq's status of a transaction in which a statement has failed."""
+"""libpq's status of a transaction in which a statement has failed. A lost connection has the next."""
 
 _logged_kinds: set[str] = set()
 
@@ -45,7 +45,7 @@ class _JoinedTask:
         for key in filter(None, (new.id, (self.draft.queue.name, new.id), _lock_of(self.draft))):
             _joined.tasks[key] = self
         for alias in self._waiting:
-            transaction.on_commit(partial(self._committed, alias), using=alias)
+            _on_commit_first(partial(self._committed, alias), alias)
 
     def is_waiting(self) -> bool:
         """Whether no database has discarded its callback, as a rollback does, also to a savepoint."""
@@ -66,8 +66,8 @@ class _JoinedTask:
         if self._waiting and self.draft.kind not in _logged_kinds:
             _logged_kinds.add(self.draft.kind)
             _log.warning(
-                "a task of kind %s was not sent, because its transaction was rolled back or an on_commit"
-                " callback failed; to send it regardless, write using(transaction=False)",
+                "a task of kind %s was not sent, because its transaction was rolled back; to send it"
+                " regardless, write using(transaction=False)",
                 self.draft.kind,
             )
 
@@ -118,12 +118,30 @@ def join_transaction(client: Client, call: Call) -> TaskInfo:
     return task
 
 
+def _on_commit_first(callback: Callable[[], None], alias: str) -> None:
+    """Registers a commit callback ahead of the application's, because Django skips those after an error.
+
+    It stays behind chronosd's other callbacks, so that tasks keep their order.
+    """
+    transaction.on_commit(callback, using=alias)
+    hooks = connections[alias].run_on_commit
+    position = len(hooks) - 1
+    while position and not _is_own(hooks[position - 1][1]):
+        position -= 1
+    hooks.insert(position, hooks.pop())
+
+
+def _is_own(callback: object) -> bool:
+    function = callback.func if isinstance(callback, partial) else callback
+    return str(getattr(function, "__module__", "")).startswith("chronosd.contrib.django.")
+
+
 def check_committed(task_id: str) -> None:
     """Raises TaskNotFound if this task waits for the commit of this thread's transaction."""
     if _joined.find(task_id):
         raise TaskNotFound(
-            f"task {task_id!r} is enqueued only when the open transaction commits; wait for its result after"
-            " the atomic block, or enqueue it with using(transaction=False)"
+            f"task {task_id!r} is enqueued only when the open transaction commits; make this call after the"
+            " atomic block, or enqueue the task with using(transaction=False)"
         )
 
 
@@ -132,7 +150,7 @@ def _can_commit(connection: Any) -> bool:
     if not connection.in_atomic_block:
         return True
     is_broken = connection.needs_rollback or (
-        connection.vendor == "postgresql" and connection.connection.info.transaction_status == _IN_ERROR
+        connection.vendor == "postgresql" and connection.connection.info.transaction_status >= _IN_ERROR
     )
     is_test = any(block._from_testcase for block in connection.atomic_blocks)
     return connection.commit_on_exit and not (is_broken or is_test)  # the first is False without autocommit
@@ -143,7 +161,9 @@ def _check(client: Client, draft: Draft, *, needs_redis: bool) -> None:
     if earlier := _joined.find(_lock_of(draft)):
         raise duplicate(draft, Holder(earlier.new.id, earlier.state))
     if _joined.find((draft.queue.name, draft.new.id)):
-        raise conflict(draft)
+        error = conflict(draft)
+        error.add_note("this transaction has enqueued it; using(transaction=False) sends a task at once")
+        raise error
     check_enqueue(client.core, draft, needs_redis=needs_redis)
 
 

@@ -31,18 +31,13 @@ def has_app() -> bool:
     return bool(apps.is_installed("chronosd.contrib.django"))
 
 
-def has_table(alias: str) -> bool:
-    """Whether the project has the app, and this database has the outbox table."""
-    if not has_app():
+def is_relayed(alias: str) -> bool:
+    """Whether this database has an outbox table that a daemon with the key ``django`` reads."""
+    if not (has_app() and alias in _aliases()):
         return False
     if alias not in _with_table and TABLE in connections[alias].introspection.table_names():
         _with_table.add(alias)
     return alias in _with_table
-
-
-def is_relayed(alias: str) -> bool:
-    """Whether this database has an outbox table that a daemon with the key ``django`` reads."""
-    return has_app() and alias in _aliases() and has_table(alias)
 
 
 def warn_if_overdue(alias: str) -> None:

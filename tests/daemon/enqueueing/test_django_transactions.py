@@ -272,6 +272,40 @@ def test_a_broken_transaction_sends_at_once(run):
 
 
 @pytest.mark.parametrize("vendor", [on_postgresql])
+def test_a_transaction_whose_connection_is_lost_sends_at_once(run):
+    run("""
+        with raises(DatabaseError, ""), atomic():
+            with raises(DatabaseError, ""):
+                sql("SELECT pg_terminate_backend(pg_backend_pid())")
+            ship.enqueue("notice")
+        assert sent() == ["notice"]
+    """)
+
+
+def test_a_callback_that_fails_at_the_commit_loses_no_task(run):
+    program = """
+        with raises(ZeroDivisionError, ""), atomic():
+            ship.enqueue("first")
+            transaction.on_commit(lambda: 1 / 0)
+            ship.enqueue("second")
+            ship.enqueue("third")
+        assert sent() == ["first", "second", "third"]
+    """
+    run(program, outboxes="")
+
+
+def test_calls_for_a_task_before_its_commit_name_the_transaction(run):
+    run("""
+        with atomic():
+            task = ship.using(task_id="reminder").enqueue("a")
+            with raises(TaskNotFound, "open transaction commits"):
+                client.cancel("reminder")
+            with raises(TaskNotFound, "open transaction commits"):
+                client.signal(task.id, "go")
+    """)
+
+
+@pytest.mark.parametrize("vendor", [on_postgresql])
 def test_the_error_of_a_read_only_transaction_has_advice_that_works(run):
     run("""
         with raises(DatabaseError, "read-only") as caught, atomic():
@@ -374,6 +408,32 @@ def test_an_explicit_call_rejects_a_database_without_the_table_until_it_is_migra
             ship.using(transaction="archive").enqueue("b")
         assert (sent(), rows("archive")) == (["b"], 1)
     """)
+
+
+def test_an_explicit_call_rejects_a_table_that_a_router_hides_from_the_relay(run):
+    program = """
+        with raises(InvalidTask, "router excludes it"), atomic():
+            ship.using(transaction="default").enqueue("a")
+    """
+    run(program, ROUTER)
+
+
+def test_the_advice_creates_a_table_that_a_router_has_excluded_from_a_migration(run):
+    program = """
+        from django.core.management import call_command
+        from django.db import router
+
+        call_command("migrate", "chronosd", verbosity=0)
+        router.routers.clear()
+        with raises(InvalidTask, "migrate chronosd zero --fake --database default"), atomic():
+            ship.using(transaction="default").enqueue("a")
+        call_command("migrate", "chronosd", "zero", fake=True, verbosity=0)
+        call_command("migrate", "chronosd", verbosity=0)
+        with atomic():
+            ship.using(transaction="default").enqueue("b")
+        assert (sent(), rows()) == (["b"], 1)
+    """
+    run(program, ROUTER, outboxes="")
 
 
 def test_enqueue_on_commit_copies_its_arguments_at_the_call(run):
