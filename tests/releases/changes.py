@@ -81,7 +81,7 @@ CHANGES = (
     Change("omit `queue` in a schedule or `on_dead_letter` of the file, and the function declares a queue"),
     Change("pass `reuse_id=False` without a retention"),
     Change("run a step or child in `except` or `finally`, and rely on a retry after that block's error"),
-    Change("run sync handlers in a named pool with `concurrency: 1`, and they time out or are cancelled"),
+    Change("have `concurrency: 1`, and a handler is interrupted by its timeout or a cancellation"),
     Change("call a function's `enqueue` inside Django's `atomic`, or with `ATOMIC_REQUESTS`"),
     Change(
         "use `enqueue_on_commit`, `transaction=` with an alias, or the backend's `on_commit`, and a"
@@ -90,7 +90,8 @@ CHANGES = (
     Change("call a step or wait, or set the cursor, inside `atomic`"),
     Change("get a warning that the tasks of a Django module are not loaded because of an error"),
     Change(
-        "change or remove the default of a function's parameter, read it from `task.args`, or handle the kind in Go"
+        "change or remove the default of a function's parameter, read it from `task.args`, or handle the kind"
+        " in Go"
     ),
     Change("send a field that the handler's model, dataclass or TypedDict lacks"),
     Change(

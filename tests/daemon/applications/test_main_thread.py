@@ -81,8 +81,9 @@ def test_a_timeout_ends_every_kind_of_wait_and_the_worker_is_replaced(isolated, 
     }
 
 
-def test_neither_the_next_task_nor_the_exit_commits_the_work_of_an_interrupted_task(isolated, archived):
-    handlers = {"transfer": "handlers:transfer", "balance": "handlers:balance"}
+@pytest.mark.parametrize("function", ["transfer", "transfer_async"])
+def test_neither_the_next_task_nor_the_exit_commits_interrupted_work(isolated, archived, function):
+    handlers = {"transfer": f"handlers:{function}", "balance": "handlers:balance"}
     app = isolated(handlers=handlers, lifespan="handlers:bank")
     while not app.notes("debit"):  # on a busy machine the time may be up before the debit
         task = archived(app.enqueue("transfer", timeout="200ms"))

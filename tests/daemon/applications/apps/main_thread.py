@@ -116,10 +116,19 @@ async def bank():
         yield connection
 
 
-def transfer(task):
+def _debit(task):
     task.state.execute("UPDATE account SET balance = balance - 30")
-    ledger.write("debit", task.id, note="30")
+    ledger.write("debit", task.id)
+
+
+def transfer(task):
+    _debit(task)
     time.sleep(600)
+
+
+async def transfer_async(task):
+    _debit(task)
+    await asyncio.sleep(600)
 
 
 def balance(task):
