@@ -313,10 +313,11 @@ class Steps:
     def cursor(self, value: Any) -> None:
         self.ledger.check_running()  # otherwise the next attempt would skip the iteration that sleeps
         if framework.is_in_own_transaction():
-            raise SkipRetry(
+            text = (
                 "task.cursor is inside transaction.atomic, but a rollback cannot undo a stored cursor; set it"
                 " after the block"
             )
+            self.ledger.refuse("cursor", SkipRetry(text))
         fields = cursor_fields(value, MAX_VALUE, had_types=Field.CURSOR_TYPES in self._fields)
         self._fields.update(fields)
         if self._store is not None:

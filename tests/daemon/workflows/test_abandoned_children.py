@@ -147,8 +147,9 @@ async def impatient():
             async with asyncio.timeout(None) as limit:
                 limits.append(limit)
                 await task.run("order", order.bind())
-        finally:
+        except TimeoutError:
             await step("audit")
+            raise RetryIn(0) from None
 
     async def run_out():
         await until(lambda: "charge" in effects)
@@ -173,8 +174,9 @@ async def audited(is_begun: bool):
         async with asyncio.TaskGroup() as group:
             group.create_task(task.run("order", Chain().then(order.bind(), queue=queue)))
             group.create_task(task.step("flight", fail_once, gate.is_set))
-    finally:
+    except ExceptionGroup:
         await step("audit")
+        raise RetryIn(0) from None
 
 
 @pytest.mark.parametrize("is_begun", [False, True])

@@ -6,7 +6,7 @@ import asyncio
 import sqlite3
 import unittest
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -68,7 +68,7 @@ def test_a_step_or_wait_inside_a_transaction_is_rejected_before_it_begins(call: 
     from django.db import transaction
 
     def handler(task: Task[Any]) -> None:
-        with transaction.atomic():
+        with suppress(Exception), transaction.atomic():
             call(task)
 
     outcome = run(handler)

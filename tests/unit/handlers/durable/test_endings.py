@@ -559,3 +559,16 @@ def test_a_thread_that_is_cancelled_in_the_last_step_of_try_runs_its_finally(pro
 
     outcome = Attempts(handler).one()
     assert (effects, outcome == Succeeded()) == (["unlock", "release"], not goes_on)
+
+
+def test_a_cursor_in_finally_raises_the_cancellation_of_a_thread():
+    def handler(task):
+        for number in range(3):
+            try:
+                cancel()
+                effects.append(f"mail {number}")
+            finally:
+                task.cursor = number
+
+    assert Attempts(handler).one() != Succeeded()
+    assert effects == ["mail 0"]
