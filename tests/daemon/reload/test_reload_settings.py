@@ -106,6 +106,9 @@ def test_a_schedule_that_sends_a_kind_to_another_queue_than_its_kind_declares_is
     )
     one.start()
     one.write_config({"handlers": ["tasks"], "schedules": {"daily": {"every": "24h", "kind": "mail"}}})
+    assert not one.ask("reload", wait=True)["ok"], "a schedule must name that queue, or another"
+    daily = {"every": "24h", "kind": "mail", "queue": "default"}
+    one.write_config({"handlers": ["tasks"], "schedules": {"daily": daily}})
     done = one.ask("reload", wait=True)
     assert done["ok"]
     (warning,) = done["warnings"]

@@ -100,7 +100,8 @@ def test_from_init_to_a_task_that_another_user_enqueues(host):
     assert re.search(r"daemon running, server .*: no errors", shell(host, operate).stdout)
 
     (hang_up,) = re.findall(r"`(sudo systemctl kill .*?)`", DOCUMENTS["systemd"])
-    replace_line(host, "declarations: true\nworkers: 1\n")
+    with (host.root / "etc/chronosd/chronos.yaml").open("a") as file:
+        file.write("workers: 1\n")
     shell(host, hang_up)
     wait_until(lambda: json.loads(shell(host, "chronosd status --json").stdout)["target"] == 1)
 
