@@ -9,10 +9,11 @@ from tests.support.apps.application import own_application as own_application
 SOURCE = """
 import os
 from typing import Annotated
-from pydantic import BaseModel, PlainSerializer
+from pydantic import BaseModel, PlainSerializer, SecretStr
 from chronosd import Kind, Task, handler
 
 Encrypted = Annotated[str, PlainSerializer(lambda text: os.urandom(8).hex())]
+Secret = Annotated[SecretStr, PlainSerializer(lambda text: text.get_secret_value() + os.urandom(8).hex())]
 Upper = Annotated[str, PlainSerializer(str.upper)]
 
 class Account(BaseModel):
@@ -28,11 +29,11 @@ SYNC, ASYNC = "@handler\ndef f(): ...\n", "@handler\nasync def g(): ...\n"
 
 @pytest.fixture
 def problems(tmp_path, own_application):
-    def of(source, middleware=""):
+    def of(source, middleware="", more=""):
         (tmp_path / "refused.py").write_text(SOURCE + source)
         layers = [f"refused:{name}" for name in middleware.split()]
         (tmp_path / "chronos.yaml").write_text(
-            f"queues: [default]\nhandlers: [refused]\nmiddleware: {layers}"
+            f"queues: [default]\nhandlers: [refused]\nmiddleware: {layers}\n{more}"
         )
         report = check_imports(load(tmp_path / "chronos.yaml"))
         assert report.is_permanent == bool(report.problems)
@@ -44,14 +45,15 @@ def problems(tmp_path, own_application):
 @pytest.mark.parametrize(
     ("middleware", "skipped"),
     [
-        ("tenant", "async refused:g"),
-        ("timer async_timer tenant", "async refused:g"),
-        ("passing", "sync refused:f"),
+        ("tenant", "sync refused:tenant cannot run around the async refused:g"),
+        ("timer async_timer tenant", "refused:tenant cannot run around the async refused:g"),
+        ("passing", "async refused:passing cannot run around the sync refused:f"),
     ],
 )
 def test_a_handler_whose_form_has_fewer_middleware_is_refused(problems, middleware, skipped):
     (problem,) = problems(SYNC + ASYNC, middleware)
-    assert f"does not run around the {skipped}; list each middleware in both forms" in problem
+    assert skipped in problem
+    assert "one that does the same work. Only if these handlers do not need that work" in problem
 
 
 @pytest.mark.parametrize(
@@ -66,6 +68,7 @@ def test_middleware_is_needed_only_in_the_forms_of_the_handlers(problems, source
     ("source", "said"),
     [
         ("@handler(unique='1h')\ndef f(iban: Encrypted): ...", "same task_id"),
+        ("@handler(unique='1h')\ndef f(pin: Secret): ...", "serializer of pin"),
         ("@handler(debounce='1s')\ndef f(accounts: list[Account]): ...", "add a debounce_key"),
         ("@Kind('k', unique='1h').handler\ndef f(task: Task[Account]): ...", "serializer of Account.iban"),
     ],
@@ -87,3 +90,19 @@ def test_a_handler_that_would_compare_encrypted_arguments_is_refused(problems, s
 )
 def test_other_handlers_with_serializers_load(problems, source):
     assert problems(source) == []
+
+
+@pytest.mark.parametrize("options", ["", "debounce='1s', debounce_key=lambda user: user"])
+def test_a_serializer_gets_no_sample_unless_the_arguments_are_compared(problems, tmp_path, options):
+    uploaded = tmp_path / "uploaded"
+    source = f"Blob = Annotated[str, PlainSerializer(lambda text: os.mkdir({str(uploaded)!r}))]\n"
+    assert problems(f"{source}@handler({options})\ndef f(user: int, body: Blob): ...") == []
+    assert not uploaded.exists()
+
+
+@pytest.mark.parametrize("args", ["{account: {iban: a, note: x}}", "{account: {iban: a}, note: x}"])
+def test_a_schedule_with_an_unknown_field_or_parameter_is_refused(problems, args):
+    schedules = f"schedules: {{nightly: {{kind: k, every: 1h, args: {args}}}}}"
+    (problem,) = problems("@handler('k')\ndef f(account: Account): ...", more=schedules)
+    assert "schedules.nightly.args: " in problem
+    assert "note" in problem
