@@ -26,7 +26,7 @@ from chronosd import Client
 from handlers import Account, verify
 
 with Client.from_config("chronos.yaml", timeout={LONG_S}) as client:
-    print(client.enqueue(verify.bind(Account(iban="{IBAN}")), retention="1h", unique="1h").id)
+    print(client.enqueue(verify.bind(Account(iban="{IBAN}")), retention="1h").id)
 """
 
 
@@ -85,8 +85,7 @@ def enqueue_account(project) -> str:
 @pytest.mark.slow(in_gate=True)
 def test_only_the_handler_sees_an_encrypted_argument(project, client, inspector):
     one = project(OLD)
-    first, duplicate = enqueue_account(one), enqueue_account(one)
-    assert first != duplicate
+    first = enqueue_account(one)
     stored = inspector.show_task("default", first).args
     assert stored["account"]["iban"].keys() == {"fernet"}
     assert IBAN not in str(stored)

@@ -154,7 +154,7 @@ def ending(client, kind, **args):
 
 def test_retry_on_covers_errors_and_timeouts_but_not_crashes(daemon, client):
     final = {"import": "handlers:wait", "timeout": "50ms", "retry_on": []}
-    handlers = ["handlers", {"wait": {"timeout": "50ms"}, "wait once": final}]
+    handlers = ["handlers", {"wait": {"timeout": "50ms", "retry_on": None}, "wait once": final}]
     daemon(config={"handlers": handlers}, handlers=FAILING, kill_grace="1h").start()
     assert ending(client, "fail", error="ConnectionError") == (State.COMPLETED, 1)
     assert ending(client, "fail", error="KeyError") == (State.ARCHIVED, 0)
