@@ -16,7 +16,7 @@ import math
 import sys
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import orjson
 
@@ -38,6 +38,9 @@ from chronosd.values.payload_checks import (
 from chronosd.values.payload_size import check_size, too_large
 from chronosd.values.writers import Writer, writer_of
 from chronosd.wording import is_lazy_text, resolved
+
+if TYPE_CHECKING:
+    from chronosd.values.known_keys import KnownKeys
 
 MAX_RESULT_BYTES = 1024 * 1024
 """The default limit on the size of a result, as in chronos-go. A larger ``max_payload`` raises it."""
@@ -224,6 +227,8 @@ class Encoder:
 
     def _write(self, part: Any, writer: Writer | None) -> None:
         plain = _to_plain(part, self._all_bytes) if writer is None else writer.write(part, _to_plain)
+        if writer is not None:
+            _add_undeclared(writer.written_keys, part, plain, writer.hint)
         check_size(plain, self.name, self._max_bytes, self._size)
         raw = orjson.dumps(plain)
         self._size += len(raw)
@@ -309,6 +314,28 @@ def _writer_of_dataclass(value: Any) -> Writer | None:
     return writer if writer and writer.needs_type else None
 
 
+def _add_undeclared(known: KnownKeys | None, value: Any, written: Any, hint: Any = None) -> None:
+    """Adds the fields to ``written`` that writing ``value`` as the type ``hint`` has dropped.
+
+    These are a dict's further keys, and a subclass's fields, which that subclass's serializers write.
+    """
+    if known is None:
+        return
+    if isinstance(written, list) and isinstance(value, COLLECTIONS):
+        for item, written_item in zip(value, written, strict=False):
+            _add_undeclared(known.items, item, written_item)
+    elif isinstance(written, dict) and (children := children_of(value)) is not None:
+        # A model's own type decides what its fields contain, which may hide a subclass's password.
+        for key in () if hasattr(value, "__pydantic_fields__") else written.keys() & children.keys():
+            _add_undeclared(known.values or known.fields.get(key), children[key], written[key])
+        # With other keys, a serializer has replaced the whole object.
+        if known.keys is None or not known.keys >= written.keys() or type(value) is hint:
+            return
+        if further := {key: item for key, item in children.items() if key not in known.keys}:
+            own = orjson.loads(Encoder(value if has_fields(value) else further, "value").encode())
+            written |= {key: item for key, item in own.items() if key not in known.keys}
+
+
 def _to_plain(value: Any, all_bytes: bool = False) -> Any:
     if is_lazy_text(value):
         return resolved(value)
@@ -346,7 +373,7 @@ def _arranged(original: Any, dumped: Any, *, sort_keys: bool) -> Any:
     left unchanged.
     """
     if isinstance(dumped, dict):
-        children = _children(original)
+        children = children_of(original)
         has_own_order = children is not None and not isinstance(original, dict)
         keys = sorted(dumped) if sort_keys and not has_own_order else dumped
         if children is None:
@@ -375,14 +402,14 @@ def _common(original: Any, first: Any, second: Any) -> Any:
     if isinstance(first, dict) and isinstance(second, dict):
         # If a serializer has written a scalar as an object, all keys of that object are left out. A timestamp
         # or an encryption key's name may be equal now, but differ in another process.
-        children = _children(original) or {}
+        children = children_of(original) or {}
         return {key: _common(children[key], first[key], second.get(key)) for key in first if key in children}
     if all(isinstance(form, list | tuple) for form in (original, first, second)):
         return list(map(_common, original, first, second))
     return None
 
 
-def _children(original: Any) -> dict[str, Any] | None:
+def children_of(original: Any) -> dict[str, Any] | None:
     """Returns the entries of a dict or the fields of an object, keyed by their JSON names; otherwise None."""
     if isinstance(original, dict):
         return {str(key): value for key, value in original.items()}

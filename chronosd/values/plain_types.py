@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 import typing
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from types import NoneType, UnionType
 from typing import Any
 
@@ -45,6 +45,18 @@ class PlainType:
         if kind is dict and not set(map(type, value)) <= {str}:
             return False
         return self.items[kind]._has_all(value.values() if kind is dict else value, levels - 1)
+
+    @property
+    def has_any(self) -> bool:
+        """Whether the type leaves a part open, as ``dict`` leaves its values."""
+        return self is _JSON or any(item.has_any for item in self.items.values())
+
+    def is_any_at(self, path: Sequence[str | int]) -> bool:
+        """Whether the type leaves open what is found under these dict keys and list indexes."""
+        if self is _JSON or not path:
+            return self is _JSON
+        item = self.items.get(list if isinstance(path[0], int) else dict)
+        return item is not None and item.is_any_at(path[1:])
 
     def _has_all(self, values: Collection[Any], levels: int) -> bool:
         return self.scalars.issuperset(map(type, values)) or all(self.has(value, levels) for value in values)

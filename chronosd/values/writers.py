@@ -21,9 +21,10 @@ from chronosd.values.plain_types import plain_type, supported_type
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
+    from chronosd.values.known_keys import KnownKeys
+
 _DATA = ("default", "expected", "members", "metadata", "config", "definitions", "serialization")
 """The keys of a core schema under which no part of the type is found."""
-_SAMPLES = ("1234", b"1234", 1234, {"sample": "1234"})
 
 
 class _Serializer(NamedTuple):
@@ -49,8 +50,23 @@ class Writer:
 
     @cached_property
     def encrypted(self) -> list[str]:
-        """The `places` whose serializer gives a different result each time that it gets one sample."""
-        return [found.place for found in self._found if any(_varies(found.schema, x) for x in _SAMPLES)]
+        """The `places` whose serializer gives a different result each time that it gets one sample.
+
+        It calls the application's code with invented values, so read it only if arguments are compared.
+        """
+        from pydantic import SecretBytes, SecretStr
+
+        samples = ("1234", b"1234", 1234, {"sample": "1234"}, SecretStr("1234"), SecretBytes(b"1234"))
+        return [found.place for found in self._found if any(_varies(found.schema, x) for x in samples)]
+
+    @cached_property
+    def written_keys(self) -> KnownKeys | None:
+        """The keys that the type declares. `write` drops all others."""
+        from chronosd.values.known_keys import written_keys  # these import pydantic
+        from chronosd.values.written_form import WrittenForm
+
+        of_list = written_keys(WrittenForm(self._adapter.core_schema), lambda part: bool(_own_function(part)))
+        return of_list.items if of_list else None
 
     def write(self, value: Any, unserialized: Callable[[Any], Any]) -> Any:
         """Returns the JSON values for ``value``. Raises whatever serializers and validators raise.
@@ -124,11 +140,40 @@ def _writer(hint: Any) -> Writer | None:
         # A field of an unknown class must not hide the others' serializers. Only a list accepts that setting.
         items: Any = GenericAlias(list, (supported_type(hint),))
         adapter: TypeAdapter[Any] = TypeAdapter(items, config={"arbitrary_types_allowed": True})
-        adapter.rebuild(raise_errors=True)
+        _build(adapter)
     except Exception:  # hooks of a model may raise anything; no receiver reads a value as such a type
         return None
     writer = Writer(hint, adapter)
     return writer if writer.places else None
+
+
+class _Unresolved(type):
+    """Stands in for a name that only a type checker imports, and for its attributes and subscripts."""
+
+    def __getattr__(cls, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return cls
+
+    def __getitem__(cls, arguments: Any) -> Any:
+        return cls
+
+
+def _build(adapter: TypeAdapter[Any]) -> None:
+    """Builds an adapter's schema. An undefined name in one field must not hide the others' serializers."""
+    from pydantic import PydanticUndefinedAnnotation
+    from pydantic_core.core_schema import any_schema
+
+    names: dict[str, Any] = {}
+    while True:
+        try:
+            adapter.rebuild(raise_errors=True, _types_namespace=names)
+            return
+        except PydanticUndefinedAnnotation as error:
+            if error.name is None or error.name in names:
+                raise
+            as_any = {"__get_pydantic_core_schema__": lambda *_: any_schema()}
+            names[error.name] = _Unresolved(error.name, (), as_any)
 
 
 def _serializers(
@@ -144,10 +189,9 @@ def _serializers(
             seen.add((reference, is_in_model))
             children.append((place, references[reference]))
         own = schema.get("serialization", {})
-        function = getattr(own.get("function"), "func", own.get("function"))  # of a partial
         is_class = schema["type"] in ("model", "dataclass", "typed-dict") and "cls" in schema
         is_model = is_class and hasattr(schema["cls"], "__pydantic_fields__")
-        if function and not _is_pydantics(function):
+        if function := _own_function(schema):
             methods = schema["cls"].__pydantic_decorators__.model_serializers.values() if is_model else ()
             is_method = any(method.func is function for method in methods)  # and not an annotation's
             yield _Serializer(schema["cls"].__name__ if is_method else place, is_in_model or is_method, own)
@@ -158,9 +202,16 @@ def _serializers(
         yield from _serializers(child, child_place, is_in_model, references, seen)
 
 
-def _is_pydantics(function: Any) -> bool:
+def _own_function(schema: Mapping[str, Any]) -> Any:
+    """Returns the application's serializer of one core schema; None if it has none, or pydantic's own."""
+    function = schema.get("serialization", {}).get("function")
+    function = getattr(function, "func", function)  # of a partial
     is_for_patterns = repr(function) == "operator.attrgetter('pattern')"
-    return is_for_patterns or str(getattr(function, "__module__", "")).startswith("pydantic.")
+    return (
+        None
+        if is_for_patterns or str(getattr(function, "__module__", "")).startswith("pydantic.")
+        else function
+    )
 
 
 def _children(schema: Mapping[str, Any], place: str) -> Iterator[tuple[str, Any]]:

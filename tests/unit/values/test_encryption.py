@@ -2,11 +2,20 @@
 
 import json
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, Any
 
 import pytest
 from cryptography.fernet import Fernet
-from pydantic import BaseModel, BeforeValidator, PlainSerializer, PlainValidator, SecretStr, field_serializer
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    Field,
+    PlainSerializer,
+    PlainValidator,
+    SecretStr,
+    field_serializer,
+    model_serializer,
+)
 from typing_extensions import TypedDict
 
 from chronosd import InvalidTask, Kind, handler
@@ -202,3 +211,103 @@ def test_a_serializer_that_only_formats_leaves_calls_comparable():
     )
     digests = [drafter.draft(function.bind(number)).digest for number in (1.0, 1.0, 2.0)]
     assert digests[0] == digests[1] != digests[2]
+
+
+@dataclass
+class Joint(Account):
+    second: Encrypted = ""
+
+
+class JointModel(Model):
+    second: Encrypted
+
+
+class Failure(TypedDict, total=False):
+    error: str
+
+
+class Aliased(TypedDict):
+    iban: Annotated[Encrypted, Field(alias="IBAN")]
+
+
+def decrypted(raw):
+    return json.loads(raw, object_hook=lambda found: decrypt(found) if "fernet" in found else found)
+
+
+BOTH = {"iban": IBAN, "second": IBAN}
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "stored"),
+    [
+        (dict[str, Model], {"a": JointModel(**BOTH)}, {"a": BOTH}),
+        (tuple[Encrypted, Model], (IBAN, JointModel(**BOTH)), [IBAN, BOTH]),
+        (
+            Annotated[Account, BeforeValidator(lambda data: data)],
+            Joint(**BOTH),
+            BOTH | {"scan": "", "tags": []},
+        ),
+        (Account, Joint(**BOTH), BOTH | {"scan": "", "tags": []}),
+        (list[Account] | None, [Joint(**BOTH)], [BOTH | {"scan": "", "tags": []}]),
+        (Typed, {"error": "no account"}, {"error": "no account"}),
+        (Typed, {"iban": IBAN, "other": Model(iban=IBAN)}, {"iban": IBAN, "other": {"iban": IBAN}}),
+        (Model, {"iban": IBAN, "bank": "X"}, {"iban": IBAN, "bank": "X"}),
+        (Typed | Failure, {"iban": IBAN, "bank": "X"}, {"iban": IBAN, "bank": "X"}),
+        (Failure | Typed, {"iban": IBAN, "bank": "X"}, {"iban": IBAN, "bank": "X"}),
+        (Aliased, {"iban": IBAN, "bank": "X"}, {"IBAN": IBAN, "bank": "X"}),
+    ],
+)
+def test_a_result_keeps_the_fields_that_its_type_lacks_and_stays_encrypted(hint, value, stored):
+    raw = from_result(value, hint).result
+    assert IBAN.encode() not in raw
+    assert decrypted(raw) == stored
+
+
+def test_no_field_is_added_beside_an_object_that_is_encrypted_as_a_whole():
+    hint = Annotated[Failure, PlainSerializer(lambda value: encrypt(json.dumps(value)))]
+    assert json.loads(from_result({"detail": IBAN}, hint).result).keys() == {"fernet"}
+
+
+def test_a_model_still_hides_the_fields_of_a_subclass_in_its_own_field():
+    class Outer(BaseModel):
+        account: Model
+
+    raw = from_result((IBAN, Outer(account=JointModel(**BOTH))), tuple[Encrypted, Outer]).result
+    assert decrypted(raw) == [IBAN, {"account": {"iban": IBAN}}]
+
+
+@dataclass
+class PartlyResolved:
+    iban: "Encrypted"
+    share: "Fraction | None" = None  # noqa: F821 - as if imported under TYPE_CHECKING
+    history: "abc.Sequence[int]" = ()  # noqa: F821 - likewise
+
+
+@pytest.mark.parametrize("hint", [PartlyResolved, Any])
+def test_an_undefined_name_in_a_dataclass_hides_no_serializer(hint):
+    raw = from_result(PartlyResolved(IBAN, 2, [1]), hint).result
+    assert IBAN.encode() not in raw
+    assert decrypted(raw) == {"iban": IBAN, "share": 2, "history": [1]}
+
+
+def test_a_subclass_with_a_model_serializer_keeps_its_fields_in_a_dict():
+    class Wrapped(Model):
+        @model_serializer(mode="wrap")
+        def write(self, inner):
+            return inner(self)
+
+    class Noted(Wrapped):
+        note: str
+
+    raw = from_result({"a": Noted(iban=IBAN, note="n")}, dict[str, Wrapped]).result
+    assert decrypted(raw) == {"a": {"iban": IBAN, "note": "n"}}
+
+
+def test_a_dict_of_models_that_stands_for_a_model_is_encrypted():
+    class Bank(BaseModel):
+        iban: str
+
+    class Outer(BaseModel):
+        bank: Annotated[Bank, PlainSerializer(lambda bank: encrypt(bank.iban))]
+
+    assert IBAN.encode() not in from_result({"bank": Bank(iban=IBAN)}, Outer).result
