@@ -2,7 +2,7 @@
 
 The value is stored as plain JSON, and its types beside it, as ``[path, type]``, innermost first:
 ``[[[0],"date"],[[],"tuple"]]`` for ``(date(2027, 3, 1), 7)``. The types come from a fixed table, so no name
-from Redis is ever imported. Any other type, such as a dataclass, is read back as plain JSON.
+from Redis is ever imported. Any other type is read back as plain JSON, and a dataclass or model as a dict.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ import orjson
 from chronosd.broker.tasks.steps import note_field
 from chronosd.handlers.earlier_results import result_reader
 from chronosd.values.differences import is_equal
-from chronosd.values.payload import decode_args
-from chronosd.values.payload_checks import COLLECTIONS
+from chronosd.values.payload import children_of, decode_args
+from chronosd.values.payload_checks import COLLECTIONS, has_fields
+from chronosd.values.plain_types import plain_type
 from chronosd.values.round_trip import encode_unchecked
 
 _TYPES: dict[str, tuple[type, Callable[[Any], Any]]] = {
@@ -44,9 +45,9 @@ _JSON_SCALARS = frozenset((str, int, float, bool, type(None)))
 
 def types_of(value: Any, raw: bytes) -> list[tuple[tuple[Any, ...], str]] | None:
     """Returns the paths and names of the types to keep; None if the JSON ``raw`` equals ``value`` anyway."""
-    if type(value) in _JSON_SCALARS or is_equal(value, decode_args(raw)):
+    if type(value) in _JSON_SCALARS or is_equal(value, written := decode_args(raw)):
         return None
-    return list(_types_in(value, ()))
+    return list(_types_in(value, written, ()))
 
 
 def restored(raw: bytes, types: Iterable[Any]) -> Any:
@@ -63,35 +64,64 @@ def restored(raw: bytes, types: Iterable[Any]) -> Any:
     return root[0]
 
 
-def step_types_note(step: str, value: Any, raw: bytes) -> dict[str, bytes]:
+def keeps_types(declared: Any) -> bool:
+    """Whether a step with this return type keeps the types in its result, as for ``Any`` or ``dict``."""
+    return (plain := plain_type(declared)) is not None and plain.has_any
+
+
+def step_types_note(step: str, value: Any, raw: bytes, declared: Any = Any) -> dict[str, bytes]:
     """Returns the hash field with the types in a step's result; empty if JSON has all of them.
 
     A set stays a sorted list. Its order would differ in another process, and so change the replay.
     """
-    types = [found for found in types_of(value, raw) or () if found[1] not in ("set", "frozenset")]
+    found = types_of(value, raw) if keeps_types(declared) else None
+    types = [(path, name) for path, name in found or () if name not in ("set", "frozenset")]
     if not types:
         return {}
     # The checksum ties the note to this result, in case a crash separates their writes.
     return {note_field(f"types {step}"): orjson.dumps({"of": crc32(raw), "types": types}, str) + b"\n"}
 
 
-def with_step_types(step: str, raw: bytes, value: Any, fields: Mapping[str, bytes]) -> Any:
-    """Returns a step's result with the types of its `step_types_note`, or else ``value``, its plain form."""
+def with_step_types(step: str, raw: bytes, value: Any, fields: Mapping[str, bytes], declared: Any) -> Any:
+    """Returns a step's result with the types of its `step_types_note`, or else ``value``, its plain form.
+
+    Only the parts that the ``declared`` type leaves open are restored, such as the values of a ``dict``.
+    """
     stored = fields.get(note_field(f"types {step}"))
-    if stored and (note := orjson.loads(stored))["of"] == crc32(raw):
-        return restored(raw, note["types"])
-    return value
+    if (
+        not stored
+        or (note := orjson.loads(stored))["of"] != crc32(raw)
+        or not (plain := plain_type(declared))
+    ):
+        return value
+    types = [(path, name) for path, name in note["types"] if plain.is_any_at(path)]
+    return restored(raw, types) if types else value
 
 
-def _types_in(value: Any, path: tuple[Any, ...]) -> Iterator[tuple[tuple[Any, ...], str]]:
-    if isinstance(value, (dict, *COLLECTIONS)):
+def _types_in(
+    value: Any, written: Any, path: tuple[Any, ...], is_in_class: bool = False
+) -> Iterator[tuple[tuple[Any, ...], str]]:
+    """Yields the path and type name of each part of ``value``, whose decoded JSON is ``written``."""
+    parts: Iterable[tuple[Any, Any]] = ()
+    if isinstance(written, dict) and (children := children_of(value)) is not None:
+        parts = [(key, children[key]) for key in written if key in children]
+    elif isinstance(written, list) and isinstance(value, COLLECTIONS) and len(value) == len(written):
         items = value
         if isinstance(value, set | frozenset):  # in the order in which `payload` writes a set
             items = sorted(value, key=lambda item: repr(decode_args(encode_unchecked(item))))
-        for key, item in value.items() if isinstance(value, dict) else enumerate(items):
-            if type(item) not in _JSON_SCALARS:
-                yield from _types_in(item, (*path, key))
+        parts = enumerate(items)
+    elif is_in_class and not _is_written_plainly(value, written):
+        return
+    for key, item in parts:
+        if type(item) not in _JSON_SCALARS:
+            yield from _types_in(item, written[key], (*path, key), is_in_class or has_fields(value))
     for name, (kind, _) in _TYPES.items():
         if isinstance(value, kind):
             yield path, name
             return
+
+
+def _is_written_plainly(value: Any, written: Any) -> bool:
+    """Whether ``written`` is the usual JSON of a scalar, which no serializer of its class has changed."""
+    is_known = any(isinstance(value, kind) for kind, _ in _TYPES.values())
+    return is_known and not isinstance(value, COLLECTIONS) and decode_args(encode_unchecked(value)) == written
