@@ -16,15 +16,8 @@ _EFFECTS = {
 }
 
 
-def check_constant_keys(
-    source: str,
-    options: Mapping[str, Any],
-    names: Collection[str],
-    *,
-    access: str = "",
-    literals: Collection[Any] | None = None,
-) -> None:
-    """Raises InvalidTask for a ``key`` or ``debounce_key`` string that was probably meant to be dynamic.
+def check_declared_keys(source: str, options: Mapping[str, Any], names: Collection[str], access: str) -> None:
+    """Raises InvalidTask for a declared ``key`` or ``debounce_key`` string that was meant to be dynamic.
 
     For example, ``key="user:{user_id}"`` is not filled in with an argument. The error suggests a lambda.
 
@@ -32,20 +25,28 @@ def check_constant_keys(
         source: the handler or kind, for the message.
         names: the names of the task's arguments.
         access: how the lambda for a `Kind` reads an argument, as in ``args.{}``; empty for ``@handler``.
-        literals: for the options of a call, the constants of the calling code. Any other key may be data,
-            such as a customer's name, and is rejected only if it has an argument's name in braces.
+    """
+    for option in KEY_OPTIONS:
+        if isinstance(value := options.get(option), str) and (value in names or _PLACEHOLDER.search(value)):
+            raise _rejection(source, option, value, _lambda_for(value, names, access), access)
+
+
+def check_passed_keys(source: str, options: Mapping[str, Any], names: Collection[str], access: str) -> None:
+    """Checks the keys of a call, as `check_declared_keys` does for a declaration.
+
+    A call's key may be data, such as a path, so it is rejected only if it has an argument's name in braces.
     """
     for option in KEY_OPTIONS:
         value = options.get(option)
-        if not isinstance(value, str) or not (value in names or _PLACEHOLDER.search(value)):
-            continue
-        is_written = literals is None or value in literals
-        if is_written or any(match[1] in names for match in _PLACEHOLDER.finditer(value)):
-            raise InvalidTask(
-                f"{source}: {option}={value!r} is a constant, not an argument, so {_EFFECTS[option]};"
-                f" write {option}={_lambda_for(value, names, access)}"
-                f" (or, for this constant, lambda{' args' if access else ''}: {value!r})"
-            )
+        if isinstance(value, str) and any(match[1] in names for match in _PLACEHOLDER.finditer(value)):
+            raise _rejection(source, option, value, _lambda_for(value, names, access), access)
+
+
+def _rejection(source: str, option: str, value: str, remedy: str, access: str) -> InvalidTask:
+    return InvalidTask(
+        f"{source}: {option}={value!r} is a constant, not an argument, so {_EFFECTS[option]};"
+        f" write {option}={remedy} (or, for this constant, lambda{' args' if access else ''}: {value!r})"
+    )
 
 
 def _lambda_for(value: str, names: Collection[str], access: str) -> str:

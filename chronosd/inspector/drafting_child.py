@@ -15,7 +15,8 @@ from chronosd.client.catalog import describe
 from chronosd.client.draft import Draft, Drafter
 from chronosd.errors import ChronosError, InvalidPayload, InvalidTask, PayloadTooLarge
 from chronosd.handlers.dead_letter_args import letter_without
-from chronosd.handlers.kind import Kind, bound_call
+from chronosd.handlers.json_call import json_call
+from chronosd.handlers.kind import Kind
 from chronosd.handlers.loading.adapter import OtherPool
 from chronosd.handlers.loading.green_threads import patch_if_green
 from chronosd.handlers.loading.load import Handler, load
@@ -112,14 +113,15 @@ def _drafts(
         for text in texts:
             if known is not None:
                 _check_fields(known, text)
-            value = read_typed(text, handler.validate)
+            entered, value = _read(text, handler)
             if arguments is None:
                 payload = encode_exactly(handler.args_type, value, "args", drafter.max_payload)
+                check_dates(text, value, payload)
                 draft = drafter.draft(kind, value, **options)
             else:
-                call = bound_call(kind, arguments, arguments.parameters.bind((), value), {})
+                check_dates(text, value, arguments.encode(value))
+                call = json_call(kind, arguments, entered, value)
                 payload, draft = call.payload, drafter.draft(call, **options)
-            check_dates(text, value, payload)
             if is_copy:
                 check_copy(text, value, payload, handler.validate)
             yield draft
@@ -130,6 +132,18 @@ def _drafts(
         yield InvalidTask(f"{error}; it has {', '.join(names) or 'none'}")
     except (InvalidTask, InvalidPayload) as error:
         yield InvalidTask(str(error))
+
+
+def _read(text: str, handler: Handler) -> tuple[bytes, Any]:
+    """Returns the JSON to store, in which numbers for a `Decimal` are quoted, and its validated value."""
+    readings: list[tuple[bytes, Any]] = []
+
+    def read(raw: bytes) -> Any:
+        readings.append((raw, handler.validate(raw)))
+        return readings[-1][1]
+
+    value = read_typed(text, read)
+    return next(reading for reading in readings if reading[1] is value)
 
 
 def _check_fields(known: KnownKeys, text: str) -> None:

@@ -146,7 +146,7 @@ def declare(scenario, options):
 def expected(scenario, ways):
     if scenario.without_import == NO_KEY_FUNCTION and not set(ways).issubset(WITH_IMPORT):
         return "rejected"
-    if scenario.without_import == NOT_CONVERTED and sum(way in WITH_IMPORT for way in ways) == 1:
+    if scenario.without_import == NOT_CONVERTED and "function" in ways and not set(ways) <= set(WITH_IMPORT):
         return "two tasks"
     return "one task" if scenario.is_equal or ways.count("function") != 1 else "two tasks"
 

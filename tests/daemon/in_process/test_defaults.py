@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from chronosd import handler
+from chronosd import Client, handler
 from chronosd.broker import server
 from chronosd.broker.keys import GROUP
 from chronosd.supervisor.maintenance.janitor import Janitor
@@ -100,9 +100,10 @@ def test_what_a_daemon_has_published_stays(in_process, redis, ns, keys, is_kept)
     assert (redis.hexists(ns.on_dead_letter, "default"), redis.hlen(ns.renamed)) == (is_kept, 1)
 
 
-def test_a_task_above_the_default_max_payload_is_not_archived(in_process, client):
-    client.core.drafter.max_payload = size = 2 << 20
-    task = client.enqueue("defaults:length", {"text": "x" * (size - 100)}, retention="1h")
+def test_a_task_above_the_default_max_payload_is_not_archived(in_process, client, redis_url, namespace):
+    size = 2 << 20
+    with Client(redis_url, namespace=namespace, timeout=LONG_S, max_payload=size) as generous:
+        task = generous.enqueue("defaults:length", {"text": "x" * (size - 100)}, retention="1h")
     with in_process(length):
         assert client.result(task, timeout=LONG_S) == size - 100
 

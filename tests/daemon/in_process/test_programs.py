@@ -82,7 +82,7 @@ def test_a_signal_that_hits_a_task_ends_the_application_and_uses_up_no_retry(
         import asyncio, signal, sys
         from typing import Annotated
         from pydantic import AfterValidator
-        from chronosd import Worker, handler
+        from chronosd import Kind, Worker, handler
 
         hits = []
 
@@ -102,7 +102,8 @@ def test_a_signal_that_hits_a_task_ends_the_application_and_uses_up_no_retry(
 
         async def main():
             async with worker:
-                await worker.async_client.enqueue({place!r}, dict(value=1), max_retry=0)
+                # A call by name would run the validator here too.
+                await worker.async_client.enqueue(Kind({place!r}), dict(value=1), max_retry=0)
                 await asyncio.sleep(20)
 
         signal.signal(signal.SIGTERM, {on_signal})

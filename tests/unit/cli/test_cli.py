@@ -263,7 +263,7 @@ def test_nothing_of_weight_is_imported_before_signals_are_caught() -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("name", "most"), [("Client", 84), ("AsyncClient", 84), ("handler", 95)])
+@pytest.mark.parametrize(("name", "most"), [("Client", 86), ("AsyncClient", 86), ("handler", 95)])
 def test_a_producer_imports_only_what_it_needs(name, most):
     """Every web process pays for these imports. Only our own modules are counted: the number of the
     standard library's depends on the version of Python."""

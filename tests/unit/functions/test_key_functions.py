@@ -9,8 +9,6 @@ import pytest
 from chronosd import InvalidTask, Kind, connect, current_task, handler
 from chronosd.testing import RecordingClient, Succeeded, run
 
-TEMPLATE = "report:{report_id}"
-
 
 def build(report_id: int, customer: str = "nobody"):
     return current_task().key
@@ -90,12 +88,32 @@ def test_both_remedies_for_such_a_constant_work():
     assert {task.key for task in client.enqueued} == {"customer"}
 
 
-def test_a_call_rejects_a_template_that_is_written_in_the_code_or_names_an_argument():
-    function = handler("build")(build)
-    with pytest.raises(InvalidTask, match="key='customer' is a constant"):
-        function.using(key="customer")
+def test_a_call_rejects_a_template_that_names_an_argument():
     with pytest.raises(InvalidTask, match="is a constant"):
-        function.using(key=TEMPLATE)
+        handler("build")(build).using(key="report:{report_id}")
+
+
+@pytest.mark.parametrize("declarations", [True, False])
+def test_a_call_by_name_rejects_a_template_that_names_an_argument(declarations):
+    client = RecordingClient(declarations=declarations)
+
+    def enqueue(doc, key):
+        return client.enqueue("other", {"doc": doc}, debounce="5s", debounce_key=key).id
+
+    with pytest.raises(InvalidTask, match=r"""write debounce_key=lambda args: f"doc:{args\['doc'\]}" """):
+        enqueue(1, "doc:{doc}")
+    assert len({enqueue(doc, lambda args: f"doc:{args['doc']}") for doc in (1, 2, 1)}) == 2
+    assert enqueue(1, "/users/{name}") != enqueue(1, "doc")
+
+
+def test_a_kind_without_a_handler_rejects_a_template():
+    with pytest.raises(InvalidTask, match=r"^save: debounce_key='doc:{doc}' is a constant"):
+        Kind("save", debounce="5s", debounce_key="doc:{doc}")
+
+
+def test_a_call_accepts_data_that_equals_a_constant_of_its_code():
+    row = {"customer": "customer"}
+    assert handler("build")(build).using(key=row["customer"]).bind(1).options["key"] == "customer"
 
 
 @pytest.mark.parametrize("name", ["customer", "{acme}"])
@@ -123,5 +141,5 @@ class ReportDict(TypedDict):
 @pytest.mark.parametrize(("args_type", "read"), [(Report, "args.customer"), (ReportDict, "args['customer']")])
 def test_a_kind_rejects_the_name_of_a_field(args_type, read):
     with pytest.raises(InvalidTask) as raised:
-        Kind("build", args_type, key="customer").handler(lambda task: None)
+        Kind("build", args_type, key="customer")
     assert f"write key=lambda args: {read} (or" in str(raised.value)
