@@ -213,6 +213,7 @@ def test_a_call_that_cannot_work_is_rejected(q, client, name, method, arguments,
 
 def test_an_unknown_queue_gets_a_warning(client, caplog):
     client.enqueue("send", queue="mail")
+    caplog.clear()
     assert client.pause_key("mail", 7)
     assert not caplog.messages
     assert client.limit_key("mails", uuid.uuid4(), max_in_flight=1)
