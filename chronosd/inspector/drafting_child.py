@@ -26,7 +26,7 @@ from chronosd.linux import IS_UNIX
 from chronosd.task import State
 from chronosd.values.entered import check_copy, check_dates, read_typed
 from chronosd.values.known_keys import KnownKeys, known_keys
-from chronosd.values.round_trip import encode_exactly
+from chronosd.values.round_trip import encode_exactly, encode_value
 from chronosd.wording import first_names, shortened
 
 if TYPE_CHECKING:
@@ -118,6 +118,9 @@ def _drafts(
                 payload = encode_exactly(handler.args_type, value, "args", drafter.max_payload)
                 check_dates(text, value, payload)
                 draft = drafter.draft(kind, value, **options)
+                if not handler.serialized:  # store what was entered, because the worker validates it again
+                    payload = encode_value(json.loads(entered), "args", drafter.max_payload)
+                    draft = drafter.draft(kind, value, **options, _payload=payload, _digest=draft.digest)
             else:
                 check_dates(text, value, arguments.encode(value))
                 call = json_call(kind, arguments, entered, value)

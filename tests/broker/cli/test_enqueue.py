@@ -211,6 +211,30 @@ def test_the_code_encodes_the_arguments(enqueue, with_code, text, stored):
     assert enqueue(text, *with_code(), "--count", "2").stored == [stored] * 3
 
 
+PATCH = """
+from pydantic import AfterValidator
+
+class Patch(BaseModel):
+    name: str | None = None
+    email: str | None = None
+"""
+
+
+@pytest.mark.parametrize(
+    ("source", "args"),
+    [
+        (
+            '@handler("k")\ndef k(p: Patch, cents: Annotated[int, AfterValidator(lambda n: n * 100)]): ...',
+            {"p": {"name": "Ann"}, "cents": 5},
+        ),
+        ('@Kind("k").handler\ndef k(task: Task[Patch]): ...', {"name": "Ann"}),
+    ],
+    ids=["function", "Kind"],
+)
+def test_the_code_stores_what_was_entered_and_not_its_validated_form(enqueue, with_code, source, args):
+    assert enqueue(json.dumps(args).encode(), *with_code(PATCH + source)).stored == [args]
+
+
 def test_the_code_encodes_the_arguments_of_a_handler_that_takes_the_task(enqueue, with_code):
     words = with_code('@Kind("k").handler\ndef k(task: Task[Account]): ...')
     assert enqueue(b'{"iban": "DE89"}', *words).stored == [{"iban": {"cipher": "98ED"}}]
