@@ -108,7 +108,11 @@ CHANGES = (
         "keep a renamed function's old kind, with a `per_kind` limit or an override for only one of the"
         " two kinds"
     ),
-    Change("return a `Decimal`, date, UUID, path, tuple or bytes from a step without a return type"),
+    Change(
+        "return a `Decimal`, date, UUID, path, tuple or bytes from a step without a return type, or in a"
+        " `dict` or `list`"
+    ),
+    Change("have a schedule in `chronos.yaml` with an argument or field that its handler lacks"),
     Change("have end-to-end tests that use chronosd's fixtures and pass the real server's URL to a client"),
     Change("go back with `celery`"),
 )

@@ -33,7 +33,7 @@ from chronosd.errors import (
 from chronosd.handlers import spans
 from chronosd.handlers.durable import endings
 from chronosd.handlers.durable.cursor import cursor_fields, read_cursor
-from chronosd.handlers.durable.kept_types import step_types_note, with_step_types
+from chronosd.handlers.durable.kept_types import keeps_types, step_types_note, with_step_types
 from chronosd.handlers.durable.ledger import MAX_VALUE, Ledger, Store
 from chronosd.handlers.durable.parking import Work
 from chronosd.handlers.durable.progress import encode_progress
@@ -268,7 +268,7 @@ class Steps:
             value = step.read(raw)
         except InvalidPayload as error:
             ledger.refuse(step.name, error)
-        return with_step_types(step.name, raw, value, self._notes) if step.result_type is Any else value
+        return with_step_types(step.name, raw, value, self._notes, step.result_type)
 
     def _encoded(self, step: _Step, work: Work, value: Any) -> tuple[bytes, str]:
         """Encodes a step's result. Returns its JSON, and an error text that is normally empty.
@@ -280,9 +280,10 @@ class Steps:
         if work.is_cut_short:  # the function has swallowed the exception that ends the attempt
             self.ledger.suspension.check()
         name, refusal, max_bytes = step.name, "", max(self.max_payload, MAX_RESULT_BYTES)
+        warns = not keeps_types(step.result_type)
         try:
             # Even an altered or ill-typed result is stored, so that a rerun does not repeat the step.
-            raw = encode_as(step.result_type, value, "result", max_bytes, must_fit=False)
+            raw = encode_as(step.result_type, value, "result", max_bytes, must_fit=False, warns=warns)
         except ValueChanged as error:
             raw = encode_unchecked(value, step.result_type)
             refusal = f"step {name!r} was called, but its result changed when it was stored: {error}"
@@ -291,7 +292,7 @@ class Steps:
             self.ledger.refuse_to_store(name, f"{error}; {advice}")
         except Exception as error:  # the application's serialisers may raise anything
             self.ledger.refuse_to_store(name, str(error))
-        note = step_types_note(name, value, raw) if step.result_type is Any and not refusal else {}
+        note = {} if refusal else step_types_note(name, value, raw, step.result_type)
         self.ledger.count(name, b"".join((raw, *note.values())))
         self._notes |= note
         self.ledger.store_soon(note)  # so that it is written no later than the result
