@@ -18,6 +18,7 @@ from chronosd.wording import printable
 MAX_STACK = 4096
 """The maximum size of a stack that is stored with a task, in bytes."""
 
+_CALLERS = ("chronosd.worker.", "chronosd.testing.", "asyncio.events")
 _MAX_FILE = 4 << 20
 _MAX_LINE = 200
 _CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
@@ -44,11 +45,15 @@ def is_of_handlers(call: FrameType) -> bool:
 
 def calling_frames() -> Iterator[FrameType]:
     """Yields the frames of the current thread or branch, up to the code that has called the handler."""
-    callers = ("chronosd.worker.", "chronosd.testing.", "asyncio.events")
     call = sys._getframe().f_back  # every step calls this, and `walk_stack` would compute line numbers
-    while call is not None and not str(call.f_globals.get("__name__")).startswith(callers):
+    while call is not None and not calls_handlers(call):
         yield call
         call = call.f_back
+
+
+def calls_handlers(call: FrameType) -> bool:
+    """Whether a frame runs code that calls handlers or their branches, as the worker and the loop do."""
+    return str(call.f_globals.get("__name__")).startswith(_CALLERS)
 
 
 def clean(text: str) -> str:

@@ -236,3 +236,20 @@ def test_a_block_around_the_handler_is_ignored(is_async):
         finally:
             outcome = Attempts(async_order if is_async else order).one()
     assert isinstance(outcome, Failed)
+
+
+def test_a_block_around_the_handler_is_ignored_in_its_branches():
+    async def order(task):
+        await asyncio.gather(in_a_branch_of_its_own())
+        fail_once("ship")
+
+    async def in_a_branch_of_its_own():
+        await step("charge")
+
+    async def test():
+        try:
+            {}["in the test"]
+        except KeyError:
+            return await Attempts(order).one_async()
+
+    assert isinstance(asyncio.run(test()), Failed)
