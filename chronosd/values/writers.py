@@ -52,7 +52,7 @@ class Writer:
     def encrypted(self) -> list[str]:
         """The `places` whose serializer gives a different result each time that it gets one sample.
 
-        It calls the application's code with invented values, so read it only if arguments are compared.
+        It calls the application's code with invented values, so read it only where it is needed.
         """
         from pydantic import SecretBytes, SecretStr
 

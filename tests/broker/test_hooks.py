@@ -102,7 +102,7 @@ def test_a_hook_that_raises_stops_the_whole_call(any_client, seen, name):
 
 def test_a_failed_request_is_retracted_unless_an_outbox_has_the_task(tmp_path, seen, caplog):
     hooks.not_enqueued(lambda task, reason: 1 / 0)
-    with Client(f"unix://{tmp_path}/none", timeout=0.01) as client:
+    with Client(f"unix://{tmp_path}/none", timeout=0.01, declarations=False) as client:
         through_outbox(client)
         with pytest.raises(BrokerError):
             client.enqueue("job", 1)

@@ -223,7 +223,9 @@ def test_a_lost_reply_leaves_every_caller_in_doubt_and_every_task_stored(
     run: Run, proxy: Proxy, namespace: str, redis: Redis
 ) -> None:
     async def main() -> None:
-        async with AsyncClient(proxy.url, namespace=namespace, timeout=DEADLINE_S) as client:
+        async with AsyncClient(
+            proxy.url, namespace=namespace, timeout=DEADLINE_S, declarations=False
+        ) as client:
             await client.enqueue("k", {}, task_id="a")
             proxy.mode = "swallow"
             results = await asyncio.gather(

@@ -328,7 +328,7 @@ def test_a_silent_server_holds_a_caller_for_no_longer_than_the_timeout(
 def test_a_task_whose_reply_is_lost_is_in_doubt_and_stored(
     proxy: Proxy, namespace: str, redis: Redis
 ) -> None:
-    with Client(proxy.url, namespace=namespace, timeout=DEADLINE_S) as client:
+    with Client(proxy.url, namespace=namespace, timeout=DEADLINE_S, declarations=False) as client:
         client.enqueue("k", {}, task_id="a")
         proxy.mode = "swallow"
         with pytest.raises(BrokerUnavailable) as caught:
@@ -340,7 +340,7 @@ def test_a_task_whose_reply_is_lost_is_in_doubt_and_stored(
 
 def test_a_reset_in_the_middle_is_resent_and_stored_once(proxy: Proxy, namespace: str, redis: Redis) -> None:
     """A reply was lost with its connection, and the resend met its own task as a conflict."""
-    with Client(proxy.url, namespace=namespace, timeout=LONG_S) as client:
+    with Client(proxy.url, namespace=namespace, timeout=LONG_S, declarations=False) as client:
         client.enqueue("k", {}, task_id="a")
         for task_id, options in (("b", {"task_id": "b"}), ("", {})):
             proxy.mode = "swallow"
@@ -354,7 +354,10 @@ def test_a_reset_in_the_middle_is_resent_and_stored_once(proxy: Proxy, namespace
             assert info.state is State.PENDING
             assert task_id in ("", info.id)
             assert redis.xlen(f"{namespace}:{{default}}:stream") == expected
-    with pytest.raises(TaskIdConflict), Client(proxy.url, namespace=namespace, timeout=LONG_S) as client:
+    with (
+        pytest.raises(TaskIdConflict),
+        Client(proxy.url, namespace=namespace, timeout=LONG_S, declarations=False) as client,
+    ):
         client.enqueue("k", {}, task_id="b")
 
 

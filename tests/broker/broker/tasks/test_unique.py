@@ -336,7 +336,10 @@ def test_a_call_whose_reply_was_lost_finds_its_own_lock(
 ) -> None:
     """A resend was told that somebody else had it: itself."""
     stream = f"{namespace}:{{default}}:stream"
-    with Client(proxy.url, namespace=namespace, timeout=LONG_S) as client, ThreadPoolExecutor(1) as pool:
+    with (
+        Client(proxy.url, namespace=namespace, timeout=LONG_S, declarations=False) as client,
+        ThreadPoolExecutor(1) as pool,
+    ):
         client.enqueue("warm:up")
         proxy.mode = "swallow"
         call = pool.submit(client.enqueue, "k", {"n": 1}, unique="1h", task_id=task_id)

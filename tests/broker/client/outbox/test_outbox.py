@@ -27,6 +27,7 @@ from chronosd import (
 from chronosd.broker.admin.kinds import Publication, PublishedKind
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.client.catalog import Catalog
+from chronosd.client.draft import DEFAULT_TIMEOUT_S
 from chronosd.client.outbox.relay import Relay
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
@@ -524,7 +525,10 @@ def test_the_relay_applies_the_declared_options_that_an_outage_has_hidden(
 ) -> None:
     declared = PublishedKind({"queue": "payments", "max_retry": 0, "retention": 3600, "unique": 3600})
     database.client.core.dispatcher.runner.run(Publication(ns, ["payments"], {"charge": declared}).store())
-    with Client("redis://127.0.0.1:1", namespace=ns.prefix) as down, database.connection as connection:
+    with (
+        Client("redis://127.0.0.1:1", namespace=ns.prefix, timeout=DEFAULT_TIMEOUT_S) as down,
+        database.connection as connection,
+    ):
         tasks = [Outbox(down).add(connection, "charge", {"order": 1}, **given) for _ in range(2)]
     database.outbox.send(tasks)  # Redis is back, but these drafts lack the options
     database.relay.run_once()

@@ -118,7 +118,8 @@ def test_both_clients_say_what_became_of_it(redis_url: str, redis: redis_py.Redi
 def test_a_group_whose_reply_is_lost_is_stored_once(
     proxy: Proxy, namespace: str, redis: redis_py.Redis, number: int
 ) -> None:
-    with Client(proxy.url, namespace=namespace, timeout=LONG_S) as client, ThreadPoolExecutor(1) as pool:
+    client = Client(proxy.url, namespace=namespace, timeout=LONG_S, declarations=False)  # it only writes
+    with client, ThreadPoolExecutor(1) as pool:
         client.enqueue_group(group_of(number))  # loads the scripts: a swallowed NOSCRIPT would store nothing
         redis.delete(*redis.keys(f"{namespace}:*"))
         proxy.mode = "swallow"
@@ -134,7 +135,7 @@ def test_a_group_whose_reply_is_lost_is_stored_once(
 def test_a_group_without_an_answer_may_be_there_only_if_its_last_request_was_sent(
     proxy: Proxy, namespace: str
 ) -> None:
-    with Client(proxy.url, namespace=namespace, timeout=DEADLINE_S) as client:
+    with Client(proxy.url, namespace=namespace, timeout=DEADLINE_S, declarations=False) as client:
         client.enqueue("warm-up")
         for number, in_doubt in ((2, True), (600, False)):
             proxy.mode = "swallow"

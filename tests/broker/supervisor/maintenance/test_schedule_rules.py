@@ -115,7 +115,8 @@ def options(app, redeclared=None, **keys):
 
 def queue_of_tasks(app):
     app.declares = "queue='other'"
-    app.define(**HOURLY)
+    if is_rejected(app, **HOURLY):
+        return "rejected"
     app.fire()
     return app.inspector.find_task(app.tasks[0]).message.queue
 
@@ -260,7 +261,7 @@ def tasks_of_slow_backlog(app):
 
 
 KEEPS = Differs("redis", True, "keeps its pause, and also its next occurrence unless you change the times")
-FIXED = "Arguments (with their defaults), options and headers are fixed when it is stored"
+FIXED = "Arguments, options and headers are fixed when it is stored"
 AS_DECLARED = (2, 60, True, b"1", b"3", 300)
 MOSCOW = {"text": "not in Django's TIME_ZONE", "django_zone": "Europe/Moscow"}
 RULES = {
@@ -324,11 +325,13 @@ RULES = {
         (7, 0, False, None, None, None),
         Differs("redis", AS_DECLARED, FIXED),
     ),
-    "new default": (argument_after_new_default, 2, Differs("redis", 1, FIXED)),
+    "new default": (argument_after_new_default, 2),
     "declared queue": (
         queue_of_tasks,
         "other",
-        Differs("file", "default", "A schedule in the file does not use the function's queue"),
+        Differs(
+            "file", "rejected", "A schedule in the file must have a `queue` if its function declares one"
+        ),
     ),
     "debounce": (partial(tasks_and_warnings_of_overlap, declares="debounce='1h'"), (2, 0)),
     "unique": (partial(tasks_and_warnings_of_overlap, declares="unique='1h'"), (1, 1)),
