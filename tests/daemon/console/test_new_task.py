@@ -212,7 +212,7 @@ def test_an_application_that_takes_ten_seconds_to_import_gets_one_task_from_a_do
         assert session.get("kinds").status_code == 200
         assert {click.result().headers["location"] for click in clicks} == {f"./tasks/default/{form['id']}"}
     assert client.result(form["id"], timeout=LONG_S) == 42
-    assert inspector.find_task(form["id"]).args == {"number": 21}
+    assert inspector.find_task(form["id"]).args == {"number": "21"}, "the worker converts it"
     assert [action.action for action in inspector.actions()] == ["enqueue"]
 
 
