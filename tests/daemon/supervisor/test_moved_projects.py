@@ -144,6 +144,7 @@ def test_moved_data_that_cannot_be_marked_is_reported(daemon_in_app, shell):
     shell(f"mkdir app/.chronosd/appendonlydir/{NOTE}; {DEPLOYMENTS['swapped']}")
     wait_until(lambda: one.log_records("deleted runtime files restored"))
     assert one.log_records("cannot mark the embedded data in a moved directory as outdated")
+    assert one.stop() == 0  # a kill while the daemon spawns its next server would leave that server running
 
 
 @pytest.mark.slow
