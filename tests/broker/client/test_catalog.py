@@ -362,6 +362,16 @@ def test_a_refresh_does_not_wait_for_a_silent_server(published, proxy, ns, monke
         assert client.core.drafter.draft("mail").queue.name == "mail"
 
 
+def test_a_refresh_does_not_wait_for_a_silent_server_after_a_read_that_found_nothing(proxy, ns, monkeypatch):
+    """If it waited for the client's timeout of an hour, the test would time out."""
+    monkeypatch.setattr(catalog, "_EMPTY_S", -1)
+    with Client(proxy.url, namespace=ns.prefix, timeout="1h") as client:
+        client.core.look_up("mail")
+        proxy.mode = "mute"
+        client.core.look_up("mail")
+        assert client.core.drafter.catalog.kinds == {}
+
+
 def test_nothing_is_enqueued_if_they_have_never_been_read(published, client, redis, ns):
     redis.set(ns.kinds, "no hash")
     with pytest.raises(BrokerError, match="could not read the declarations"):
