@@ -25,13 +25,14 @@ lease or the task's cancellation.
 
     steps               `Task.step`, the cursor and progress: the entry point
     cursor, progress    encode a cursor and a progress report
-    kept_types          keeps types such as Decimal in a cursor, and in a step's result without a return type
+    kept_types          keeps types such as Decimal in a cursor, and in a step's result of an open type
     waits               `Task.sleep`, and the common part of the waits in :mod:`chronosd.client.waits`
     ledger              what earlier attempts have stored, and the rules that steps and waits share
     calls               drives I/O that is written once for sync and async handlers
 
     replay_order        delivers concurrent outcomes in the order of their turns
     step_errors         replays errors, and forgets them for a retry
+    caught_errors       finds the exceptions whose ``except`` or ``finally`` block begins a step
     error_codec         converts an error to JSON and back, with ``stored_stack``, ``stored_http`` and
                         ``placeholders``
     taken_signals       gives each value of a signal to one step
