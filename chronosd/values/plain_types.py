@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping, Sequence
 from types import NoneType, UnionType
 from typing import Any
 
-_SCALARS: frozenset[type] = frozenset((int, float, str, bool, NoneType))
+JSON_SCALARS: frozenset[type] = frozenset((int, float, str, bool, NoneType))
 
 _DEEPEST = 100
 """The deepest nesting of a value that `PlainType.has` accepts; well below the limit of pydantic's parser."""
@@ -63,7 +63,7 @@ class PlainType:
 
 
 _containers: dict[type, PlainType] = {}
-_JSON = PlainType(_SCALARS, _containers)
+_JSON = PlainType(JSON_SCALARS, _containers)
 _containers.update({list: _JSON, dict: _JSON})
 
 
@@ -76,7 +76,7 @@ def plain_type(hint: Any) -> PlainType | None:
         NoneType if member is None else member for member in (typing.get_args(hint) if is_union else (hint,))
     ]
     scalars: frozenset[type] = frozenset(
-        member for member in members if type(member) is type and member in _SCALARS
+        member for member in members if type(member) is type and member in JSON_SCALARS
     )
     others = [member for member in members if type(member) is not type or member not in scalars]
     if not others:

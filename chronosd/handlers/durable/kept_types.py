@@ -23,7 +23,7 @@ from chronosd.handlers.earlier_results import result_reader
 from chronosd.values.differences import is_equal
 from chronosd.values.payload import children_of, decode_args
 from chronosd.values.payload_checks import COLLECTIONS, has_fields
-from chronosd.values.plain_types import plain_type
+from chronosd.values.plain_types import JSON_SCALARS, plain_type
 from chronosd.values.round_trip import encode_unchecked
 
 _TYPES: dict[str, tuple[type, Callable[[Any], Any]]] = {
@@ -40,12 +40,11 @@ _TYPES: dict[str, tuple[type, Callable[[Any], Any]]] = {
     "frozenset": (frozenset, frozenset),
     "deque": (deque, deque),
 }
-_JSON_SCALARS = frozenset((str, int, float, bool, type(None)))
 
 
 def types_of(value: Any, raw: bytes) -> list[tuple[tuple[Any, ...], str]] | None:
     """Returns the paths and names of the types to keep; None if the JSON ``raw`` equals ``value`` anyway."""
-    if type(value) in _JSON_SCALARS or is_equal(value, written := decode_args(raw)):
+    if type(value) in JSON_SCALARS or is_equal(value, written := decode_args(raw)):
         return None
     return list(_types_in(value, written, ()))
 
@@ -113,7 +112,7 @@ def _types_in(
     elif is_in_class and not _is_written_plainly(value, written):
         return
     for key, item in parts:
-        if type(item) not in _JSON_SCALARS:
+        if type(item) not in JSON_SCALARS:
             yield from _types_in(item, written[key], (*path, key), is_in_class or has_fields(value))
     for name, (kind, _) in _TYPES.items():
         if isinstance(value, kind):
