@@ -18,7 +18,7 @@ from chronosd.cli.toolkit.failure import explain
 from chronosd.cli.toolkit.group import Group
 from chronosd.errors import BrokerRefused, BrokerUnavailable
 
-NOBODY = "redis://127.0.0.1:1/0"
+CLOSED_PORT_URL = "redis://127.0.0.1:1/0"
 
 
 @pytest.fixture(autouse=True)
@@ -148,18 +148,24 @@ def test_the_completion_script_is_printed_with_a_warning_where_bash_is_too_old(
     [
         (["enqueue"], "missing argument 'KIND'"),
         (["enqueue", "k", "--nope"], "no such option"),
-        (["enqueue", "k", "--in", "1s", "--at", "0", "--redis", NOBODY], "--in and --at cannot be combined"),
         (
-            ["enqueue", "k", "--id", "x", "--count", "2", "--redis", NOBODY],
+            ["enqueue", "k", "--in", "1s", "--at", "0", "--redis", CLOSED_PORT_URL],
+            "--in and --at cannot be combined",
+        ),
+        (
+            ["enqueue", "k", "--id", "x", "--count", "2", "--redis", CLOSED_PORT_URL],
             "--id and --count cannot be combined",
         ),
         (["enqueue", "k", "--max-retry", "many"], "'many' is not a whole number"),
         (["enqueue", "k", "--max-retry", "-1"], "-1 is not in the range x>=0"),
-        (["enqueue", "", "--redis", NOBODY], "KIND must not be empty"),
+        (["enqueue", "", "--redis", CLOSED_PORT_URL], "KIND must not be empty"),
         (["check", "--timeout", "0"], "0.0 is not in the range x>0"),
         (["scale", "many"], "'many' is not a whole number"),
         (["task", "ls", "default", "running"], "'running' is not one of"),
-        (["task", "show", "a", "b", "c", "--redis", NOBODY], "expected ID or QUEUE ID, got 3 arguments"),
+        (
+            ["task", "show", "a", "b", "c", "--redis", CLOSED_PORT_URL],
+            "expected ID or QUEUE ID, got 3 arguments",
+        ),
         (["demo", "--tasks", "10"], "not in the range"),
     ],
 )
@@ -197,7 +203,7 @@ def test_what_cannot_be_enqueued_is_one_line_and_exit_code_2_before_redis_is_ask
     words: list[str], said: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     # The declared options can decide whether a task is valid, so the command would read them first.
-    assert main([*words, "--redis", NOBODY, "--no-declarations"]) == 2
+    assert main([*words, "--redis", CLOSED_PORT_URL, "--no-declarations"]) == 2
     assert said in error_line(capsys)
 
 
@@ -208,7 +214,7 @@ def test_what_cannot_be_enqueued_is_one_line_and_exit_code_2_before_redis_is_ask
 def test_without_redis_every_command_says_so_in_one_line_and_exits_with_3(
     words: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main([*words, "--redis", NOBODY]) == 3
+    assert main([*words, "--redis", CLOSED_PORT_URL]) == 3
     assert "127.0.0.1:1" in error_line(capsys)
 
 
@@ -293,7 +299,7 @@ assert gc.get_threshold() == usual
 
 @pytest.mark.integration
 def test_a_command_that_reads_no_file_does_not_import_the_schema() -> None:
-    call = f"from chronosd.cli.main import main; main(['queue', 'ls', '--redis', '{NOBODY}'])"
+    call = f"from chronosd.cli.main import main; main(['queue', 'ls', '--redis', '{CLOSED_PORT_URL}'])"
     assert "pydantic" not in modules_after(call)
 
 
@@ -312,7 +318,7 @@ def test_a_celery_producer_imports_nothing_of_the_worker() -> None:
 
 @pytest.mark.integration
 def test_enqueue_imports_nothing_of_the_daemon() -> None:
-    call = f"from chronosd.cli.main import main; main(['enqueue', 'k', '--redis', '{NOBODY}'])"
+    call = f"from chronosd.cli.main import main; main(['enqueue', 'k', '--redis', '{CLOSED_PORT_URL}'])"
     started = modules_after(call)
     assert "chronosd.client" in started
     heavy = {"uvloop", "rich", "psutil", "yaml", "chronosd.supervisor.main", "chronosd.worker.process.main"}
@@ -426,7 +432,7 @@ def test_the_help_teaches_the_commands_in_groups(capsys: pytest.CaptureFixture[s
 def test_an_interval_of_top_that_makes_no_sense_is_refused(
     interval: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["top", "--interval", interval, "--redis", NOBODY]) == 2
+    assert main(["top", "--interval", interval, "--redis", CLOSED_PORT_URL]) == 2
     assert "--interval" in error_line(capsys)
 
 
