@@ -4,6 +4,7 @@ import pytest
 
 from chronosd import BrokerUnavailable, handler
 from tests.daemon.in_process.conftest import MakeWorker, StartProgram
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, promptly
 
 
@@ -34,6 +35,12 @@ def test_it_starts_with_a_locale_that_is_not_installed(in_process: MakeWorker, m
     monkeypatch.setenv("LC_ALL", "xx_XX.UTF-8")
     with in_process(seven, redis="embedded://"):
         assert seven.enqueue().result(timeout=LONG_S) == 7
+
+
+@pytest.mark.parametrize("url", ["embedded://", "embedded://?fsync=everysec"])
+def test_it_never_flushes(in_process: MakeWorker, url: str) -> None:
+    with in_process(seven, redis=url) as worker, connect(worker.client.core.settings.url) as redis:
+        assert redis.config_get("appendfsync") == {"appendfsync": "no"}
 
 
 def test_a_failed_start_is_reported_at_once_with_its_last_line(

@@ -5,14 +5,18 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import time
 from pathlib import Path
 
 import psutil
 import pytest
 
 from chronosd import BrokerUnavailable, Client
+from chronosd.broker.embedded.binary import find_binary
+from chronosd.broker.embedded.url import resolve
 from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.processes import gone, wait_gone
+from tests.support.servers.plain_client import connect
 from tests.support.waiting import wait_until
 
 
@@ -154,3 +158,39 @@ def test_without_a_server_binary_the_daemon_says_in_one_line_how_to_get_one(
     assert one.wait() == 78
     assert "missing does not exist" in one.log_text()
     assert "Traceback" not in one.log_text()
+
+
+@pytest.mark.parametrize(("option", "fsync"), [("", "always"), ("?fsync=everysec", "everysec")])
+def test_the_server_flushes_before_it_answers_unless_the_url_chooses_speed(
+    daemon: MakeDaemon, url: str, state: Path, option: str, fsync: str
+) -> None:
+    daemon(redis_url=url + option, workers=1).start()
+    with connect(resolve(url + option, state)) as redis:
+        assert redis.config_get("appendfsync") == {"appendfsync": fsync}
+
+
+def server_that_waits(tmp_path: Path) -> dict[str, str]:
+    """Returns the environment for a server that answers only once the file ``go`` exists."""
+    binary = tmp_path / "slow-server"
+    wait = f'until [ "$1" = --version ] || [ -e "{tmp_path}/go" ]; do sleep 0.05; done'
+    binary.write_text(f'#!/bin/sh\n{wait}\nexec "{find_binary()}" "$@"\n')
+    binary.chmod(0o755)
+    return {"CHRONOSD_SERVER": str(binary)}
+
+
+@pytest.mark.slow
+def test_the_start_waits_beyond_its_timeout_for_a_slow_server(
+    daemon: MakeDaemon, url: str, tmp_path: Path
+) -> None:
+    env = server_that_waits(tmp_path)
+    one = daemon(redis_url=url, workers=1, env=env, startup_timeout="5s").start(wait=False)
+    server = psutil.Process(server_of(one))
+    wait_until(lambda: one.returncode is not None or time.time() > server.create_time() + 11)
+    (tmp_path / "go").touch()
+    one.wait_notified("READY=1")
+
+
+@pytest.mark.slow
+def test_the_start_gives_up_on_a_server_that_hangs(daemon: MakeDaemon, url: str, tmp_path: Path) -> None:
+    one = daemon(redis_url=url, workers=1, env=server_that_waits(tmp_path), startup_timeout="200ms")
+    assert one.start(wait=False).wait() == 3
