@@ -78,7 +78,7 @@ class DerivedStatus:
             whose = "each member of its last group" if self.reading.record.ends_with_group else whose
             return TaskNotFound(
                 f"{name} has finished, but its result was not kept; give {whose} a `retention`,"
-                " within `janitor.max_completed`"
+                " and check the server's memory and `janitor.max_completed`"
             )
         task_id, error, is_dead_letter = self.failure
         where = "" if task_id == self.id else f" at task {task_id!r}"

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from chronosd import Client, Inspector
+from chronosd import Client, Inspector, TaskIdConflict
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.inspector.alerts.state import ENDED_AFTER
 from chronosd.web.console.attention import items
@@ -78,6 +78,40 @@ def test_discarded_tasks_and_trimmed_dead_letters_are_warnings_that_reach_the_ch
 
 
 @slow(in_gate=True)
+def test_results_stay_until_memory_is_short_and_their_deletion_reaches_the_chat(
+    watched_at, chat, namespace, tmp_path
+):
+    keys = {"namespace": namespace, "timeout": LONG_S}
+    with (
+        EmbeddedServer(tmp_path / "server") as server,
+        connect(server.url) as redis,
+        Client(server.url, **keys) as client,
+        Inspector(server.url, **keys) as inspector,
+    ):
+        site, completed = watched_at(server.url), f"{namespace}:{{default}}:completed"
+        once = {"task_id": "charge", "reuse_id": False, "retention": "1d"}
+        client.result(client.enqueue("ping", {"fails": False}, **once), timeout=LONG_S)
+        client.enqueue_many([("ping", {"fails": False}, {"retention": "1d"})] * 10_600)
+        wait_until(lambda: redis.zcard(completed) == 10_601)
+        wait_for_reports(inspector, 1)
+        assert redis.zcard(completed) == 10_601
+
+        def is_trimmed():
+            redis.config_set("maxmemory", int(redis.info("memory")["used_memory"] / 0.77))
+            client.enqueue("ping", {"fails": False})
+            return redis.zcard(completed) == 10_000
+
+        wait_until(is_trimmed)
+        redis.config_set("maxmemory", 0)
+        assert redis.zscore(completed, "charge") is None
+        with pytest.raises(TaskIdConflict):
+            client.enqueue("ping", {"fails": False}, **once)
+        wait_for_findings(inspector, "results-trimmed")
+        site.run(2)
+        assert codes(chat) == [["New results-trimmed"]]
+
+
+@slow(in_gate=True)
 def test_an_idle_worker_that_keeps_dying(watched, chat, inspector):
     site, killed = watched(), set()
     for _ in range(6):
@@ -120,7 +154,7 @@ def test_a_mail_url_with_an_unknown_recipient_seldom_repeats_its_message(watched
 def expect_one_message_of_loss(site, chat, inspector):
     (finding,) = wait_for_findings(inspector, "data-lost")
     site.run(ENDED_AFTER + 2)
-    assert (codes(chat)[-1:], finding.is_error) == ([["New data-lost"]], False)
+    assert (codes(chat)[-1:], finding.is_error) == ([["New data-lost"]], True)
 
 
 def test_a_flush_is_reported_once_and_ends_no_problem(watched_at, chat, fresh_server):

@@ -64,17 +64,16 @@ def test_the_janitor_applies_only_the_limits_that_were_given(in_process, redis, 
 @pytest.mark.parametrize(
     ("limits", "excess", "has_daemon", "warned"),
     [
-        ({}, 1, False, ["max_completed", "archived_retention"]),
-        ({"max_completed": 0}, 1, False, ["archived_retention"]),
+        ({}, 1, False, ["archived_retention"]),
+        ({"archived_retention": 0}, 1, False, []),
         ({}, 0, False, []),
         ({}, 1, True, []),
     ],
 )
-def test_without_a_daemon_it_warns_once_of_each_default_limit_that_is_exceeded(
+def test_without_a_daemon_it_warns_once_of_dead_letters_that_a_daemon_would_delete(
     in_process, runner, redis, ns, caplog, limits, excess, has_daemon, warned
 ):
     queue, now = ns.queue("default"), time.time()
-    redis.zadd(queue.completed, {f"t{i}": now + 3600 for i in range(10_000 + excess)})
     redis.zadd(queue.archived, {"old": now - (89 + 2 * excess) * 86400})
 
     def is_checked():

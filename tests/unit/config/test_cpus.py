@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from chronosd.config.cgroups import memory_limit
 from chronosd.config.cpus import cpu_quota, usable_cpus
 from tests.support.rigs.config_text import MINIMAL, read
 
@@ -61,3 +62,15 @@ def test_auto_is_the_quota_rounded_up_within_the_cpus_of_the_host(tmp_path, monk
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
     monkeypatch.setattr("chronosd.config.fields.usable_cpus", partial(usable_cpus, proc))
     assert read(f"{MINIMAL}workers: auto").workers == workers
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "files", "limit"),
+    [
+        ("0::/a/b", {"v2/a/memory.max": 300, "v2/a/b/memory.max": "max", "v2/a/b/memory.high": 400}, 300),
+        ("4:memory:/a", {"v1/a/memory.limit_in_bytes": 200}, 200),
+        ("0::/a", {"v2/a/memory.max": "max", "v2/other/memory.max": 100}, 0),
+    ],
+)
+def test_the_memory_limit_is_the_smallest_of_the_cgroup_and_its_ancestors(tmp_path, cgroup, files, limit):
+    assert memory_limit(lay_out(tmp_path, cgroup, files)) == limit

@@ -29,9 +29,9 @@ PAYLOAD = b'"%s"' % (b"x" * 36_000)
 class Rig:
     """The loop on some queues, with a clock of its own."""
 
-    def __init__(self, runner, queues, limit=0, **options):
+    def __init__(self, runner, queues, limit=0, max_completed=None, **options):
         self.runner, self.queues, self.now, self.state = runner, queues, 0.0, MemoryState()
-        janitor = Janitor(queues, JanitorConfig(), Totals())
+        janitor = Janitor(queues, JanitorConfig(max_completed=max_completed), Totals())
         options |= {"node_of": lambda queue: runner.node_of(queue.stream), "clock": lambda: self.now}
         self.work = ServerMemory(queues, limit, janitor, self.state, **options)
 
@@ -177,7 +177,7 @@ def test_a_user_without_info_deletes_nothing_and_is_warned_only_with_a_limit(fre
 
 def test_unchanged_queues_cost_no_command_unless_the_alert_fires(fresh_bench):
     bench, changed_at = fresh_bench, 0.0
-    rig = Rig(bench.runner, [bench.queue], is_unchanged=lambda name, since: changed_at < since)
+    rig = Rig(bench.runner, [bench.queue], max_completed=0, is_unchanged=lambda name, since: changed_at < since)
 
     def readings(*waits_s):
         bench.redis.config_resetstat()
