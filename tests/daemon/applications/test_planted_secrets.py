@@ -111,6 +111,10 @@ def test_no_secret_is_stored_or_shown_unless_the_log_has_it(
         },
     )
     write_project(one.directory, {"tasks.py": APPLICATION}, SETTINGS.format(one.redis_url))
+    refused = one.run_command("check", "-c", str(one.config_path)).stderr
+    assert "cache.clear() deletes every task" in refused
+    assert not SECRET.findall(refused)
+    one.config_path.write_text(one.config_path.read_text() + "allow_shared_cache: true\n")
     one.start()
 
     def run(kind, **args):
@@ -146,6 +150,4 @@ def test_no_secret_is_stored_or_shown_unless_the_log_has_it(
         assert "hide_parameters" in text, place
         assert set(SECRET.findall(text)) <= logged, place
     assert all(done.returncode == 0 for done in printed)
-    assert "cache.clear() deletes every task" in printed[0].stderr
-    assert "cache.clear() deletes every task" in one.log_records("django warning")[0]["warning"]
     assert "UnicodeEncodeError" in places["Redis"]

@@ -7,20 +7,20 @@ from types import SimpleNamespace
 import pytest
 from django.core.cache.backends.redis import RedisCache
 
-from chronosd.config.load import load
+from chronosd.config.load import load, load_code
 from chronosd.contrib.django import caches
 
 REDIS = "django.core.cache.backends.redis.RedisCache"
 
 
 @pytest.fixture
-def warnings(tmp_path, monkeypatch):
-    def warnings(url, cache):
+def problems(tmp_path, monkeypatch):
+    def problems(url, cache):
         (tmp_path / "chronos.yaml").write_text(f"redis: {url}\nqueues: [default]\ndjango: settings\n")
-        monkeypatch.setattr(caches, "settings", SimpleNamespace(CACHES={"pages": cache}))
-        return list(caches.cache_warnings(load(tmp_path / "chronos.yaml")))
+        monkeypatch.setattr(caches, "settings", SimpleNamespace(configured=True, CACHES={"pages": cache}))
+        return list(caches.cache_problems(load(tmp_path / "chronos.yaml")))
 
-    return warnings
+    return problems
 
 
 @pytest.mark.parametrize("database", [0, 1])
@@ -38,12 +38,12 @@ def warnings(tmp_path, monkeypatch):
         ["redis://primary", "redis://cache"],
     ],
 )
-def test_the_warning_follows_the_database_that_django_would_flush(warnings, location, options, database):
+def test_the_error_follows_the_database_that_django_would_flush(problems, location, options, database):
     given = (
         RedisCache(location, {"OPTIONS": options})._cache._get_connection_pool(write=True).connection_kwargs
     )
     flushed = given["host"], given.get("port", 6379), int(given.get("db", 0))
-    found = warnings(
+    found = problems(
         f"redis://cache/{database}", {"BACKEND": REDIS, "LOCATION": location, "OPTIONS": options}
     )
     assert len(found) == (flushed == ("cache", 6379, database))
@@ -64,5 +64,10 @@ def test_the_warning_follows_the_database_that_django_would_flush(warnings, loca
         ("redis://cache", REDIS, None, 0),
     ],
 )
-def test_other_backends_and_servers(warnings, url, backend, location, count):
-    assert len(warnings(url, {"BACKEND": backend, "LOCATION": location})) == count
+def test_other_backends_and_servers(problems, url, backend, location, count):
+    assert len(problems(url, {"BACKEND": backend, "LOCATION": location})) == count
+
+
+def test_the_default_url_does_not_stand_in_for_that_of_a_file_with_mistakes(problems, tmp_path):
+    assert problems("redis://tasks/0", {"BACKEND": REDIS, "LOCATION": "redis://127.0.0.1:6379/0"}) == []
+    assert list(caches.cache_problems(load_code(tmp_path / "chronos.yaml"))) == []
