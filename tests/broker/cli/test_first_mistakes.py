@@ -7,7 +7,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 from chronosd import InvalidPayload, Kind, Task, handler
-from chronosd.broker.admin.kinds import Publication
+from chronosd.broker.admin.kinds import Publication, PublishedKind
 from chronosd.cli.main import main
 from chronosd.client.catalog import describe
 from chronosd.handlers.handler import make_handler
@@ -33,6 +33,14 @@ def on_dead_letter(kind: str): ...
 def with_task(task: Task[Person]): ...
 
 
+def renew_leases(redis, ns, ahead_s):
+    """Dates the leases of all published kinds, which no worker renews here."""
+    renewed_at = redis.time()[0] + ahead_s
+    for entry in redis.hkeys(ns.kinds):
+        if not entry.endswith(b":lease"):
+            redis.hset(ns.kinds, entry + b":lease", f"{renewed_at:.6f} 1")
+
+
 @pytest.fixture
 def publish(runner, redis, ns):
     """Publishes a function as the kind k, as another process does. Returns that worker's validator."""
@@ -41,10 +49,7 @@ def publish(runner, redis, ns):
         (Kind("k").handler if function is with_task else handler("k"))(function)
         validate = make_handler("k", function).validate
         runner.run(Publication(ns, [queue], {"k": describe(declarations.pop())}).store())
-        renewed_at = redis.time()[0] + (LONG_S if is_running else -LONG_S)  # nothing renews the leases
-        for entry in redis.hkeys(ns.kinds):
-            if not entry.endswith(b":lease"):
-                redis.hset(ns.kinds, entry + b":lease", f"{renewed_at:.6f} 1")
+        renew_leases(redis, ns, LONG_S if is_running else -LONG_S)
         return validate
 
     return call
@@ -81,31 +86,38 @@ def test_arguments_that_a_worker_accepts_get_no_warning(publish, stderr_of, func
 
 
 @pytest.mark.parametrize(
-    ("args", "problem"),
+    ("function", "args", "problem"),
     [
-        ('{"nmae": "a"}', "has no parameter 'nmae' (did you mean 'name'?)"),
-        ('{"who": "a"}', "has no parameter 'who' (it has name)"),
-        ("{}", "requires the argument 'name'"),
-        ('["a"]', "requires the argument 'name' in a JSON object"),
+        (plain, '{"nmae": "a"}', "has no parameter 'nmae' (did you mean 'name'?)"),
+        (plain, '{"who": "a"}', "has no parameter 'who' (it has name)"),
+        (plain, "{}", "requires the argument 'name'"),
+        (plain, "null", "requires the argument 'name'"),
+        (plain, '["a"]', 'takes a JSON object such as {"PARAMETER": 1}'),
+        (with_default, '["a"]', 'takes a JSON object such as {"PARAMETER": 1}'),
+        (with_rest, '"a"', 'takes a JSON object such as {"PARAMETER": 1}'),
     ],
 )
-def test_wrong_arguments_are_enqueued_with_a_warning(publish, warning_of, redis, ns, args, problem):
+@pytest.mark.parametrize("option", ["--declarations", "--no-declarations"])
+def test_wrong_arguments_are_not_enqueued(publish, stderr_of, redis, ns, function, args, problem, option):
+    publish(function)
+    error = stderr_of("enqueue", "k", args, option, code=2)
+    assert error.startswith(f"chronosd: the running handler of kind 'k' {problem}; correct the arguments")
+    assert not redis.xlen(ns.queue("default").stream)
+
+
+@pytest.mark.parametrize("args", ["[2, 3]", '{"x": 2}', '{"args": 2}'])
+def test_a_celery_task_needs_the_form_of_a_call(runner, redis, ns, stderr_of, args):
+    runner.run(Publication(ns, ["default"], {"k": PublishedKind(is_adapted=True)}).store())
+    renew_leases(redis, ns, LONG_S)
+    assert '{"args": [' in stderr_of("enqueue", "k", args, code=2)
+    assert stderr_of("enqueue", "k", '{"args": [2, 3]}') == ""
+    assert redis.xlen(ns.queue("default").stream) == 1
+
+
+def test_one_wrong_line_keeps_all_json_lines_from_being_enqueued(publish, stderr_of, redis, ns):
     publish(plain)
-    assert (
-        warning_of("k", args) == f"warning: the running handler of kind 'k' {problem}; enqueueing it anyway\n"
-    )
-    assert redis.xlen(ns.queue("default").stream)
-
-
-def test_json_lines_get_one_warning_for_the_first_wrong_line(publish, stderr_of):
-    publish(plain)
-
-    def warnings():
-        lines = stderr_of("enqueue", "k", '{"name": "a"}\n{}\n{}').splitlines()
-        return [line for line in lines if line.startswith("warning")]
-
-    (warning,) = wait_until(warnings)
-    assert warning.startswith("warning: line 2: ")
+    assert "chronosd: line 2: " in stderr_of("enqueue", "k", '{"name": "a"}\n{}\n{}', code=2)
+    assert not redis.xlen(ns.queue("default").stream)
 
 
 def test_the_parameters_of_a_stopped_daemon_may_be_outdated(publish, stderr_of):

@@ -77,7 +77,7 @@ def test_discarded_tasks_and_trimmed_dead_letters_are_warnings_that_reach_the_ch
     assert codes(chat) == [["New dead-letters-trimmed"], ["New discarded"]]
 
 
-@slow(in_gate=True)
+@slow
 def test_results_stay_until_memory_is_short_and_their_deletion_reaches_the_chat(
     watched_at, chat, namespace, tmp_path
 ):

@@ -259,13 +259,13 @@ def test_commands_say_what_they_did(one: Daemon) -> None:
     said = {
         "scale 3": "3 workers instead of 2",
         "scale 2": "2 workers instead of 3; surplus workers finish their tasks first",
-        "restart": "replacing 2 workers, one at a time",
-        "restart --wait": ": 2 new workers",
-        "reload": f"reload requested; see the result with `chronosd status -c {one.config_path}`",
-        "reload --wait": ": 2 new workers",
+        "restart --no-wait": "replacing 2 workers, one at a time",
+        "restart": ": 2 new workers",
+        "reload --no-wait": f"reload requested; see the result with `chronosd status -c {one.config_path}`",
+        "reload": ": 2 new workers",
         "quiet": "fetching stopped",
         "resume": "fetching tasks again",
-        "stop --wait": "stopped",
+        "stop": "stopped",
     }
     for words, expected in said.items():
         done = command(one, *words.split())
@@ -339,6 +339,13 @@ def test_stacks_shows_where_every_worker_is_also_one_that_blocks(
     assert "chronosd/worker" not in alone, "only the handler's own frames"
 
 
+def test_reload_and_restart_fail_with_code_that_cannot_be_imported(one: Daemon) -> None:
+    (one.directory / "handlers.py").write_text("import no_such_module")
+    for verb, code in (("reload", 78), ("restart", 4)):
+        done = command(one, verb)
+        assert (done.returncode, "no_such_module" in done.stderr) == (code, True), done.stderr
+
+
 def test_a_stop_that_waits_outlasts_the_web_process_and_the_embedded_server(daemon: MakeDaemon) -> None:
     one = daemon(config={"redis": "embedded://"}, http={"listen": "127.0.0.1:0"}).start()
     assert get(address(one), "/livez")[0] == 200
@@ -353,13 +360,13 @@ def test_a_stop_that_waits_outlasts_the_web_process_and_the_embedded_server(daem
     assert one.wait() == 0
 
 
-def test_stop_drains_and_waits_if_told_to(one: Daemon) -> None:
+def test_stop_drains_and_waits_unless_told_otherwise(one: Daemon) -> None:
     workers = one.worker_pids()
     assert command(one, "stop", "--wait").returncode == 0
     assert one.wait(PROMPT_S) == 0
     wait_gone(workers)
     one.start()
-    assert command(one, "stop").returncode == 0
+    assert command(one, "stop", "--no-wait").stdout == "stopping\n"
     assert one.wait(LONG_S) == 0
     one.start()
     plan(one, "deaf")

@@ -125,7 +125,22 @@ def test_a_server_that_does_not_answer_is_exit_code_3(daemon: MakeDaemon, tmp_pa
     assert lines[0].startswith(f"error: no answer from Redis at unix:{tmp_path}/absent.sock: No such file")
     assert lines[0].endswith(f"redis-cli -s {tmp_path}/absent.sock PING")
     assert lines[1].startswith("warning: no running daemon found for namespace")
-    assert lines[2] == "server not checked: 1 error, 1 warning"
+    assert lines[2] == "server not checked: 2 errors"
+
+
+def test_it_fails_without_a_daemon_also_just_after_a_clean_stop(sound, fresh_server):
+    def errors():
+        found = []
+        for target in ((), ("--redis", fresh_server.url, "--namespace", sound.namespace)):
+            done = sound.run_command("doctor", "--json", *target)
+            codes = [one["code"] for one in json.loads(done.stdout)["findings"] if one["is_error"]]
+            found.append((done.returncode, codes))
+        return found
+
+    sound.start()
+    assert errors() == [(0, [])] * 2
+    assert sound.run_command("stop", "--wait").returncode == 0
+    assert errors() == [(1, ["no-daemon"])] * 2
 
 
 def test_without_redis_the_daemon_is_checked_all_the_same(

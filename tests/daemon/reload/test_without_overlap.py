@@ -233,3 +233,21 @@ def test_scaling_up_waits_for_the_worker_that_scaling_down_has_removed(busy, cli
     assert [worker["index"] for worker in one.ask("status")["workers"]] == [0, 2]
     (one.directory / "go").touch()
     wait_until(lambda: one.ask("status")["ready"] == 3)
+
+
+CALLS = """
+import subprocess, sys
+def call(task):
+    done = subprocess.run([sys.executable, "-m", "chronosd", task.args], capture_output=True, text=True)
+    ledger.write("end", task.id, note=str(done.returncode))
+"""
+
+
+def test_a_task_that_reloads_or_stops_its_own_daemon_does_not_wait_for_itself(daemon, client):
+    keys = KEYS | {"handlers": {"call": "handlers:call"}, "shutdown_timeout": "1h"}
+    one = daemon(config=keys, handlers=HANDLERS + CALLS).start()
+    client.enqueue("call", "reload")
+    assert wait_until(lambda: one.ask("status")["reload"]["last"])["ok"]
+    client.enqueue("call", "stop")
+    assert one.wait() == 0
+    assert events(one).count("end 0") == 2

@@ -164,7 +164,7 @@ def test_a_stop_while_a_reload_waits_for_a_task_is_no_failure(
     if by == "systemctl":
         one.systemctl("stop", "--no-block")
     else:
-        one.machine.run("/opt/chronosd/bin/chronosd", "stop")
+        one.machine.run("/opt/chronosd/bin/chronosd", "stop", "--no-wait")
     wait_until(lambda: "the daemon is stopping" in one.journal_text(), what="the end of the reload")
     (one.state_dir / "go").touch()
     one.wait_show(MainPID="0", ControlPID="0")

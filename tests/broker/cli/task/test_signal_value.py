@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 import time
@@ -16,12 +15,10 @@ from chronosd.broker.tasks.steps import Wait
 from chronosd.cli.main import main
 from chronosd.cli.task.actions import signal
 from chronosd.errors import InvalidTask
-from tests.support.interfaces.terminal import Terminal
 from tests.support.queues.sleepers import Gatherer
 from tests.support.waiting import LONG_S
 
 IDS = ("job-1", "5b1c3c9e-0000-4000-8000-000000000000", "job-3")
-TRUE_IS_SENT = "no value was given, so true is sent"
 
 
 @pytest.fixture
@@ -41,11 +38,11 @@ def sent(client, bench, ns):
 def shell(bench_url, namespace, tmp_path):
     """Runs a script in which ``send`` is the command."""
 
-    def run(script, stdin=subprocess.DEVNULL):
+    def run(script):
         command = f"{sys.executable} -m chronosd task signal --redis '{bench_url}' --namespace {namespace}"
         words = ["sh", "-c", script.replace("send", command)]
         return subprocess.run(
-            words, stdin=stdin, capture_output=True, text=True, cwd=tmp_path, timeout=LONG_S
+            words, stdin=subprocess.DEVNULL, capture_output=True, text=True, cwd=tmp_path, timeout=LONG_S
         )
 
     return run
@@ -55,7 +52,7 @@ def shell(bench_url, namespace, tmp_path):
     "script",
     [
         "printf '{\\n\"approved\": false\\n}' > value; send job-1 go - < value",
-        "(sleep 3; echo '{\"approved\": false}') | send job-1 go -",
+        "(sleep 1; echo '{\"approved\": false}') | send job-1 go -",
         "echo true | send job-1 go '{\"approved\": false}'",
     ],
 )
@@ -64,67 +61,21 @@ def test_an_argument_or_a_dash_decides_the_value(shell, sent, script):
     assert (done.returncode, done.stderr, sent()[0]) == (0, "", {"approved": False})
 
 
-def test_a_piped_value_is_sent_with_a_note(shell, sent):
-    done = shell("echo '{\"approved\": false}' | send job-1 go")
-    assert (done.returncode, sent()[0]) == (0, {"approved": False})
-    assert "the input on stdin is sent; pass -" in done.stderr
-
-
-def test_without_input_the_value_is_true_with_a_note(shell, sent):
-    done = shell(f"send {IDS[0]} go < /dev/null; send {IDS[1]} go <&-; true | send {IDS[2]} go")
-    assert (done.stderr.count(TRUE_IS_SENT), sent()) == (3, [True] * 3)
-
-
-def test_a_terminal_is_not_read(sent, bench_url, namespace, tmp_path):
-    words = ("task", "signal", "job-1", "go", "--redis", bench_url, "--namespace", namespace)
-    with Terminal(*words, env=os.environ, cwd=tmp_path) as terminal:
-        terminal.type("false\n")
-        assert (terminal.wait(), sent()[0]) == (0, True)
-    assert TRUE_IS_SENT not in terminal.text
-
-
-@pytest.mark.parametrize(("written", "value"), [(b"", True), (b"false", False)])
-def test_a_pipe_that_stays_open_does_not_block(shell, sent, written, value):
-    reading, writing = os.pipe()
-    with open(reading, "rb") as stdin, open(writing, "wb", buffering=0) as pipe:
-        pipe.write(written)
-        done = shell("exec send job-1 go", stdin)
-    assert sent()[0] is value
-    assert (TRUE_IS_SENT in done.stderr) == value
-
-
-@pytest.mark.parametrize("loop", ["cat ids | {}", "{} < ids"])
-def test_a_loop_over_ids_keeps_its_input(shell, sent, tmp_path, loop):
+def test_a_loop_over_ids_keeps_its_input(shell, sent, tmp_path):
     (tmp_path / "ids").write_text("\n".join(IDS) + "\n")
-    done = shell(loop.format("while read id; do send $id go; done"))
-    assert (done.stderr.count(TRUE_IS_SENT), sent()) == (3, [True] * 3)
-
-
-def test_a_file_that_the_caller_has_begun_to_read_is_not_the_value(shell, client, bench, ns):
-    ids = [client.enqueue("kind", task_id=number).id for number in ("1001", "1002")]
-    shell("printf '1001\\n1002\\n' > ids; while read id; do send $id go; done < ids")
-    stored = [bench.redis.hget(ns.queue("default").task(task_id), Field.SIGNAL + "go") for task_id in ids]
-    assert [raw and json.loads(raw) for raw in stored] == [True, True]
-
-
-def test_a_shared_file_that_nobody_has_read_may_be_the_value(shell, sent):
-    done = shell("echo false > value; (send job-1 go; echo $?) < value")
-    assert (done.stdout, sent()[0]) == ("2\n", None)
-
-
-@pytest.mark.parametrize("line", ["42", '{"id": 7}', "rejected"])
-def test_input_that_the_caller_shares_is_neither_sent_nor_ignored(shell, sent, line):
-    done = shell(f"echo '{line}' | (send job-1 go; echo $?; cat)")
-    assert (done.stdout, sent()[0]) == (f"2\n{line}\n", None)
-    assert "pass - to send that input" in done.stderr
+    done = shell("while read id; do send $id go true; done < ids")
+    assert (done.stderr, sent()) == ("", [True] * 3)
 
 
 @pytest.mark.parametrize(
     ("script", "error"),
     [
-        ("echo no | send job-1 go", "; write false"),
-        ("true | send job-1 go -", "it is empty"),
-        ("yes | send job-1 go", "too large"),
+        ("false | send job-1 go", "add one, such as true, or - to read it from stdin"),
+        ("echo false | send job-1 go", "the signal has no value"),
+        ("send job-1 go ''", "not valid JSON"),
+        ("echo no | send job-1 go -", "; write false"),
+        ("false | send job-1 go -", "it is empty"),
+        ("yes | send job-1 go -", "too large"),
     ],
 )
 def test_invalid_input_sends_nothing(shell, sent, script, error):

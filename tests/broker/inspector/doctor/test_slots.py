@@ -14,7 +14,7 @@ from chronosd.inspector.doctor.finding import Expected
 
 TIMEOUT = "ReadTimeout: api.example.com did not answer"
 TIMED_OUT = {"retried": 1, "last_err": TIMEOUT}
-ADVICE = 'add `per_kind: {"mail:send": {max_in_flight: 4}}` to queue q, then: chronosd reload --wait'
+ADVICE = 'add `per_kind: {"mail:send": {max_in_flight: 4}}` to queue q, then: chronosd reload'
 
 
 def enqueue(bench, count, waited_s, **changes):
@@ -61,7 +61,7 @@ def test_a_kind_that_times_out_is_named_at_once_with_its_error_and_no_more_worke
     found = behind()
     assert f"kind 'mail:send' holds 8 of 10 occupied slots; its tasks time out: {TIMEOUT}" in found.problem
     assert ADVICE in found.remedy
-    assert found.commands == ("chronosd reload --wait", "chronosd task errors q")
+    assert found.commands == ("chronosd reload", "chronosd task errors q")
 
 
 def test_the_tasks_of_leaving_workers_do_not_raise_the_limit(bench, behind):
