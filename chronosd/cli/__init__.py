@@ -12,6 +12,7 @@ These modules and packages each implement the command of their name::
 The others are::
 
     toolkit/                       the tools for writing a command
+    browser                        opens the link of ``console``
     control                        the commands that use the daemon's control socket
     drafting                       how ``enqueue`` turns arguments into tasks
     drop_index                     ``queue drop-index``
