@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+from fnmatch import fnmatch
 
 import pytest
 import yaml
@@ -26,6 +27,18 @@ def test_the_image_names_its_user_by_number_as_run_as_non_root_requires():
     assert int(user) != 0
     assert f"useradd -u {user} " in dockerfile, "that user must own the runtime directory"
     assert kubernetes_example("spec")["securityContext"]["runAsNonRoot"] is True
+
+
+def test_the_image_has_neither_the_daemons_state_nor_the_manuals_secret_files():
+    (ignored,) = blocks("containers", "dockerignore")
+    patterns = [line.removeprefix("**/") for line in ignored.splitlines()]
+    manual = "".join(DOCUMENTS.values())
+    secrets = set(re.findall(r"(?:password|users|session_key)_file: (?!null)([\w-]+)", manual))
+    assert secrets >= {"redis-password", "users"}
+    for name in (".chronosd", ".env", *secrets):
+        assert any(fnmatch(name, pattern) for pattern in patterns), name
+    for name in ("chronos.yaml", "requirements.txt", "reset_password.py", "chronosd-2.0.0-py3-none-any.whl"):
+        assert not any(fnmatch(name, pattern) for pattern in patterns), name
 
 
 def test_keda_finds_the_stream_from_its_own_kubernetes_namespace():
