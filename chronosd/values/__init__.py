@@ -16,6 +16,7 @@ Nothing here depends on handlers or Redis. Start with ``round_trip``::
     entered           reads JSON that an operator has entered, without rounding its numbers
     differences       reports where and why two values differ
     opaque            the argument that carries the original message of a Celery task
+    masks             masks the secrets in arguments and results for display
     preview           shortens arguments and results for display
     serializers       reads a class's fields: their types, and which are excluded or have a serializer
 """

@@ -133,7 +133,7 @@ def test_an_argument_after_a_long_one_is_found_unless_the_caller_has_hidden_it(p
 def test_a_mask_beyond_celerys_cut_still_hides_its_argument(project, inspector):
     more = """
 @app.task(bind=True)
-def retried(self, body, token):
+def retried(self, body, iban):
     if not self.request.retries:
         raise self.retry(countdown=0)
 """
@@ -143,15 +143,15 @@ def retried(self, body, token):
         from celery.utils.saferepr import saferepr
 
         body = "Dear customer, " * 500
-        retried.delay(body=body, token="shown")
-        masked = saferepr({"body": body, "token": "***"}, 1024)
-        retried.apply_async(kwargs={"body": body, "token": "hunter2"}, kwargsrepr=masked)
+        retried.delay(body=body, iban="shown")
+        masked = saferepr({"body": body, "iban": "***"}, 1024)
+        retried.apply_async(kwargs={"body": body, "iban": "hunter2"}, kwargsrepr=masked)
 
         @before_task_publish.connect
         def mask(headers, **_):
             headers["kwargsrepr"] = headers["kwargsrepr"].replace("hunter2", "***")
 
-        retried.delay(body=body, token="hunter2")
+        retried.delay(body=body, iban="hunter2")
     """)
     wait_until(lambda: len(inspector.ended_tasks(outcome="succeeded").tasks) == 3)
     assert inspector.ended_tasks(outcome="succeeded", text="shown").tasks
@@ -180,3 +180,27 @@ def test_an_ignored_result_is_not_recorded(project, inspector):
     one = project(history={"keep": "1d"}, workers=1, more=more).start()
     one.script("log_in.delay(), app.send_task(log_in.name), add.apply_async((1, 2), ignore_result=True)")
     assert [ending[1:] for ending in endings(inspector, 3)] == [("succeeded", 1, "")] * 3
+
+
+LOG_IN = """
+@app.task(bind=True, name="shop.log_in", max_retries=1)
+def log_in(self, user, password, text="", **options):
+    if (password, options) != ("hunter2", {"token": "hunter2"}):
+        raise ValueError("masked")
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+    return {"token": password}
+"""
+
+
+def test_secrets_are_masked_by_keyword_and_by_position_but_reach_the_task(project, inspector, redis, ns):
+    one = project(more=LOG_IN, history={"keep": "1d"}, workers=1).start()
+    later = one.script("""
+        log_in.delay("ada", "hunter2", token="hunter2")
+        log_in.delay("ada", "hunter2", "long " * 300, token="hunter2")
+        found = log_in.apply_async(("ada", "hunter2"), {"token": "hunter2"}, countdown=600).id
+    """)
+    assert endings(inspector, 2) == [("shop.log_in", "succeeded", 2, "{'token': '***'}")] * 2
+    assert "hunter2" not in str(redis.xrange(ns.queue("celery").ended))
+    shown = one.run_command("task", "show", later, "--json", "-c", str(one.config_path)).stdout
+    assert ("('ada', '***')" in shown, "hunter2" in shown) == (True, False)

@@ -17,7 +17,7 @@ from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.cli.toolkit.options import find_server
 from chronosd.client.settings import settings
 from chronosd.config.load import load
-from chronosd.config.passwords import mask
+from chronosd.config.passwords import mask, mask_fields
 from chronosd.config.schema import RedisConfig
 from chronosd.errors import ConfigError
 from chronosd.handlers.outcome import describe
@@ -88,6 +88,8 @@ def test_a_long_text_without_passwords_takes_no_time() -> None:
     mask("a@b" + "://a:" * 200_000)
     mask("a@b" + "://a:" * 200_000, is_url=True)
     mask("a@b" + "redis://" * 20_000)
+    mask("=" + "?password" * 50_000)
+    mask_fields("'token': [" * 50_000 + "'a': " * 50_000)
     assert time.thread_time() - began < 10
 
 
@@ -169,3 +171,57 @@ def test_a_new_password_in_the_file_is_used_for_every_new_connection(
             ids = {client.enqueue("count", {}, delay=delay).id for delay in (None, 0.1)}
         wait_until(lambda: set(one.ledger.ends()) >= ids, what=f"the tasks:\n{one.log_tail()}")
         assert one.stop() == 0
+
+
+HTTP_HANDLERS = """
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import httpx
+from chronosd import handler
+
+class Chat(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200 if self.path.startswith("/hooks/") else 500)
+        self.end_headers()
+
+    def log_message(self, *_): ...
+
+def get(path):
+    with HTTPServer(("127.0.0.1", 0), Chat) as chat:
+        threading.Thread(target=chat.handle_request).start()
+        httpx.get(f"http://127.0.0.1:{chat.server_port}{path}", trust_env=False).raise_for_status()
+
+@handler("post")
+def post(hook: int):
+    get(f"/hooks/hunter{hook}")
+
+@handler("fetch", retry={"base": "1ms"}, retry_on=httpx.HTTPStatusError)
+def fetch(api_key: str, max_tokens: int):
+    assert api_key.startswith("hunter")
+    get(f"/v1?api_key={api_key}")
+"""
+
+
+def test_the_secrets_of_requests_reach_neither_the_log_nor_errors_nor_the_history(
+    daemon, client, inspector, redis, ns
+) -> None:
+    config = {"handlers": ["handlers"], "history": {"keep": "1d"}, "log": {"level": "info"}}
+    one = daemon(handlers=HTTP_HANDLERS, config=config).start()
+    client.enqueue("post", {"hook": 2})
+    task = client.enqueue("fetch", {"api_key": "hunter2", "max_tokens": 5}, max_retry=1)
+    wait_until(lambda: len(inspector.ended_tasks().tasks) == 2, what="both records")
+    assert one.stop() == 0
+    posted, fetched = (inspector.ended_tasks(kind=kind).tasks[0] for kind in ("post", "fetch"))
+    assert (posted.outcome, fetched.attempt) == ("succeeded", 2)
+    assert fetched.args == '{"api_key":"***","max_tokens":5}'
+    assert "/v1?api_key=***" in fetched.error
+    queue = ns.queue("default")
+    assert "hunter2" not in f"{one.log_text()}{redis.hgetall(queue.task(task.id))}{redis.xrange(queue.ended)}"
+
+
+def test_root_level_brings_back_the_lines_of_httpx(daemon, client) -> None:
+    config = {"handlers": ["handlers"], "log": {"level": "info", "root_level": "info"}}
+    one = daemon(handlers=HTTP_HANDLERS, config=config).start()
+    client.enqueue("post", {"hook": 2})
+    wait_until(lambda: "HTTP Request: GET" in one.log_text(), what="httpx's line")

@@ -71,6 +71,11 @@ def test_a_replay_gets_an_equal_error(func, attributes, caplog):
     assert (replayed, calls, caplog.text) == (first, 1, "")
 
 
+def test_a_replayed_error_is_not_masked():
+    url = "https://app:hunter2@h/?api_key=hunter2"
+    assert seen_in_attempts(raising(ValueError(url)), str) == ([url, url], 1)
+
+
 def test_a_class_that_the_handler_defines_is_caught_in_the_replay():
     calls = []
 
