@@ -16,6 +16,7 @@ from chronosd.broker.keys import GROUP
 from chronosd.broker.tasks import consume, decide, finish, settle
 from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.decide import OVERRAN, OVERRAN_AT_CPU_LIMIT, Action, Death, Policy
+from chronosd.broker.tasks.maintenance import renew_leases
 from chronosd.broker.tasks.recover import Recovered, Takeover
 from chronosd.broker.tasks.recover import recover as take_over
 from chronosd.broker.tasks.settle import Settled
@@ -60,6 +61,18 @@ def recover(
     bench: Bench, cursor: str = "0-0", own: Mapping[str, str] | None = None, count: int = 100
 ) -> Recovered:
     return bench.runner.drive(take_over(bench.queue, Takeover("rec", 30, POLICY, count), cursor, own or {}))
+
+
+def test_only_the_tasks_of_a_stopping_daemon_are_recovered_uncharged(bench: Bench) -> None:
+    runs = {name: bench.take(name) for name in ("stopped", "crashed")}
+    for name, run in runs.items():
+        bench.redis.hset(bench.queue.task(name), "run", run.entry)
+        renewal = renew_leases(bench.queue, "c1", [run.entry.decode()], is_stopping=name == "stopped")
+        assert bench.runner.run(renewal) == []
+    age(bench, *runs.values())
+    settled = recover(bench).settled
+    assert (settled.requeued, settled.retried_ids) == (1, ["crashed"])
+    assert not {"crashes", "returned"} & bench.look().hashes["stopped"].keys()
 
 
 @pytest.mark.parametrize("values", [True, False])
