@@ -114,5 +114,39 @@ CHANGES = (
     ),
     Change("have a schedule in `chronos.yaml` with an argument or field that its handler lacks"),
     Change("have end-to-end tests that use chronosd's fixtures and pass the real server's URL to a client"),
+    Change("keep more than 10,000 results in a queue, and have not set `janitor.max_completed`"),
+    Change("enqueue in long loops on an embedded server"),
+    Change("get the warning that a Django cache uses chronosd's Redis database"),
+    Change(
+        "get a warning from `check` that a value in the file is misread, or that `$CHRONOSD_REDIS_URL` is ignored"
+    ),
+    Change("have an unknown option in the Redis URL, or an empty variable in `redis` or `namespace`"),
+    Change("pass `pause_key` a Unix time, or `limit_key` or `--rate` a rate such as `1.000/h`"),
+    Change(
+        "read arguments or results from the output of `task ls`, `task show` or the history, or search or"
+        " purge by a secret"
+    ),
+    Change("need httpx's line for each request"),
+    Change(
+        "omit the value of `task signal`",
+        observed=(r"(gone|changed): run task signal (missing go|scheduled go --json): .*",),
+    ),
+    Change("rerun cancelled or expired tasks with `run-all`"),
+    Change("pass `since` or `until` to a bulk action for other tasks than dead letters"),
+    Change("delete waiting tasks with `purge`, or count them with `count_tasks`"),
+    Change(
+        "repeat a selecting option such as `--kind`, or pass an empty one, also as a filter of a bulk action"
+    ),
+    Change(
+        "run `task erase-history` without a queue",
+        observed=(r"(gone|changed): run task erase-history --yes --json: .*",),
+    ),
+    Change("rely on `reload`, `restart` or `stop` returning at once"),
+    Change("run `doctor` in a script"),
+    Change("get the warning of `chronosd enqueue` that the running handler rejects the arguments"),
+    Change(
+        "run `embedded://` through a link `current`, in a directory that is world-writable, o"
+        "r that the daemon cannot write"
+    ),
     Change("go back with `celery`"),
 )

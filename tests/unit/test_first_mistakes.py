@@ -25,12 +25,6 @@ def test_the_result_of_a_recorded_task_names_the_inline_fixture():
         client.result(client.enqueue("k"))
 
 
-@pytest.mark.parametrize("redis", ["", "redis: redis://db"])
-def test_a_file_without_a_server_warns_of_the_ignored_variable(tmp_path, redis):
-    config = parse(f"queues: {{default: 1}}\nhandlers: [tasks]\n{redis}", source="c.yaml", base=tmp_path)
-    assert (config.redis.url in str(pitfalls(config, {"CHRONOSD_REDIS_URL": "redis://x"}))) == (not redis)
-
-
 @pytest.mark.parametrize(
     ("queues", "count"), [("['${QUEUES}']", 1), ("{'${QUEUES}': 2}", 1), ("${QUEUES}", 0)]
 )
@@ -44,7 +38,7 @@ def test_a_client_s_warning_of_the_ignored_variable_begins_with_the_file(tmp_pat
     monkeypatch.setenv("CHRONOSD_REDIS_URL", "embedded://")
     (file := tmp_path / "chronos.yaml").write_text("queues: [default]\nhandlers: [tasks]")
     Client.from_config(file).close()
-    assert caplog.messages[0].startswith(f"{file}:1:1: redis: $CHRONOSD_REDIS_URL is ignored")
+    assert caplog.messages[0].startswith(f"{file}:1:1: redis: is not set, so $CHRONOSD_REDIS_URL")
 
 
 @pytest.mark.integration

@@ -22,11 +22,10 @@ def _queue(client):
 
 
 @pytest.mark.parametrize("length", [RESET, int(RESET), float(RESET)])
-def test_a_pause_for_a_unix_time_is_applied_with_a_warning(client, caplog, length):
-    assert client.pause_key("q", "acme", length)
-    (warning,) = caplog.messages
-    assert "57 years" in warning
-    assert "resume" in warning
+def test_a_pause_for_a_unix_time_is_rejected(client, length):
+    with pytest.raises(InvalidTask, match="looks like a Unix time; pass the seconds until that time"):
+        client.pause_key("q", "acme", length)
+    assert not client.resume_key("q", "acme")
 
 
 @pytest.mark.parametrize("delay", [RESET, int(RESET), float(RESET)])
@@ -60,10 +59,9 @@ def test_a_stored_sleep_for_a_unix_time_still_ends():
     assert run(sleeps, steps={"reset": None}).result == b'"awake"'
 
 
-def test_a_rate_with_a_thousands_separator_is_applied_with_a_warning(client, caplog):
-    assert client.limit_key("q", "acme", rate_limit="1.000/h")
-    (warning,) = caplog.messages
-    assert "1.000/h is read as 1/h; write 1000/h or 1/h" in warning
+def test_a_rate_with_a_thousands_separator_is_rejected(client):
+    with pytest.raises(InvalidTask, match=r"1\.000/h is read as 1/h; write 1000/h or 1/h"):
+        client.limit_key("q", "acme", rate_limit="1.000/h")
 
 
 def test_unambiguous_values_get_no_warning(client, caplog):
@@ -74,9 +72,9 @@ def test_unambiguous_values_get_no_warning(client, caplog):
     assert not caplog.messages
 
 
-def test_the_rate_of_a_bulk_rerun_gets_the_warning(client_url, namespace):
+def test_the_rate_of_a_bulk_rerun_is_rejected_too(client_url, namespace):
     words = ["q", "--rate", "1.000", "--redis", client_url, "--namespace", namespace]
-    assert "write 1000/s or 1/s" in CliRunner().invoke(run_all, words).output
+    assert "write 1000/s or 1/s" in str(CliRunner().invoke(run_all, words).exception)
 
 
 @pytest.mark.parametrize("key", [42, 0, uuid.UUID(int=7)])

@@ -9,13 +9,10 @@ from tests.support.apps.application import own_application as own_application
 from tests.support.rigs.config_text import MINIMAL, read
 
 CRON = "schedules: {s: {kind: k, cron: '%s'}}"
-ARGS = "schedules: {s: {kind: k, every: 1h, args: %s}}"
 
 
 @pytest.fixture
-def warned(tmp_path, monkeypatch, own_application):
-    monkeypatch.setenv("DAYS", "30")
-
+def warned(tmp_path, own_application):
     def of(line):
         (tmp_path / "chronos.yaml").write_text("queues: [default]\nhandlers: {k: 'builtins:id'}\n" + line)
         report = check_imports(load(tmp_path / "chronos.yaml"))
@@ -28,15 +25,7 @@ def warned(tmp_path, monkeypatch, own_application):
 @pytest.mark.parametrize(
     ("line", "typed", "clear", "said"),
     [
-        ("janitor: {archived_retention: %s}", "30", "30s", "archived_retention: 30 means seconds"),
-        ("janitor: {archived_retention: %s}", "'${DAYS}'", "0", "30 means seconds"),
-        ("history: {keep: %s}", "30", "30s", "keep: 30 means seconds"),
-        ("janitor: {max_memory: %s}", "192", "192MiB", "max_memory: 192 means bytes"),
-        ("forward_interval: %s", "100", "0.1", "as in 100ms"),
-        ("recycle: {max_memory: %s}", "512", "536870912", "512 bytes is too low"),
         ("max_payload: %s", "100MiB", "47MiB", "max_payload: capped at 47MiB"),
-        ("max_payload: %s", "64", "64B", "64 means bytes"),
-        ("max_payload: %s", "1000", "1000B", "as in 1000KiB or 1000B"),
         (CRON, "*/90 * * * *", "*/60 */24 * * *", "*/90 matches only minute 0,"),
         (CRON, "*/45 * * * *", "*/30 * * * *", "only minute 0,45,"),
         (CRON, "0 */36 * * *", "@daily", "only hour 0,"),
@@ -48,18 +37,6 @@ def warned(tmp_path, monkeypatch, own_application):
             "TZ=Europe/Berlin 30 3 * * *",
             "s.cron: daylight saving time in",
         ),
-        ("schedules: {s: {kind: k, every: 1h, key: %s}}", "007", "7", "007 is read as 7"),
-        ("namespace: %s", "$APP_ENV", "$$APP_ENV-${DAYS}", "write ${APP_ENV}"),
-        ("redis: redis://:%s@h", "pa$secret", "pa$$secret", "$NAME is not expanded; write ${NAME}"),
-        ("schedules: {%s: {kind: k, every: 1h}}", "$APP", "$$APP", "write ${APP}"),
-        (ARGS, "{dry_run: no}", "{a: 'no', b: false, c: $D}", "args.dry_run: no is a string"),
-        (ARGS, "{zip: 01234}", "{a: '01234', b: 0, c: 0.5}", "01234 is read as the number 1234"),
-        (ARGS, "{to: [+4930123456]}", "[+5]", "args.to[0]: +4930123456 is read as the number"),
-        (ARGS, "{days:30}", "{days: 30, 'a:b': null}", "is a key without a value"),
-        (ARGS, "days:30", "https://example.com", "is a string"),
-        (ARGS, "'{\"days\": 30}'", '{"days":30}', "remove the quotes"),
-        (ARGS, "{a: None}", "{a: null}", "write null"),
-        (ARGS, "{a: 10_000}", "{a: 10000}", "write 10000"),
     ],
 )
 def test_a_probable_mistake_gets_one_warning_and_a_clear_spelling_none(warned, line, typed, clear, said):

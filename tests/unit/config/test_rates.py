@@ -59,6 +59,6 @@ def test_only_a_whole_queue_may_start_less_than_one_task_a_day():
 
 
 @pytest.mark.parametrize("limit", ["{%s}", "{per_key: {%s}}", "{per_kind: {k: {%s}}}"])
-def test_a_point_that_may_separate_thousands_gets_a_warning(limit: str) -> None:
-    (warning,) = pitfalls(read(QUEUE % (limit % "rate_limit: 2.500 per hour")))
-    assert warning.endswith("rate_limit: 2.500 per hour is read as 2.5/h; write 2500/h or 2.5/h")
+def test_a_point_that_may_separate_thousands_is_an_error(limit: str) -> None:
+    (problem,) = problems(QUEUE % (limit % "rate_limit: 2.500 per hour"))
+    assert problem.endswith("rate_limit: 2.500 per hour is read as 2.5/h; write 2500/h or 2.5/h")

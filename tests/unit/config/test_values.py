@@ -111,8 +111,8 @@ def test_a_default_stands_in_for_an_unset_or_empty_variable() -> None:
 
 
 def test_two_dollars_are_one_and_a_lone_dollar_is_itself() -> None:
-    config = read(MINIMAL + "redis: redis://u:$$a$b$${X}@h\n")
-    assert config.redis.url == "redis://u:$a$b${X}@h"
+    config = read(MINIMAL + "redis: redis://u:$$a$1$${X}@h\n")
+    assert config.redis.url == "redis://u:$a$1${X}@h"
 
 
 def test_values_of_variables_are_never_shown() -> None:

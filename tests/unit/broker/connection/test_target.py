@@ -99,7 +99,7 @@ def test_a_url_that_asks_for_protection_never_connects_in_clear(url: str, option
     ("url", "warning"),
     [
         ("redis://h?socket_timeout=5", "the client's own timeout"),
-        ("rediss://h?ssl_ca_cert=/a", "did you mean ssl_ca_certs?"),
+        ("redis://h?decode_responses=True", "decodes replies itself"),
         ("redis://h?ssl_cert_reqs=none", "not encrypted"),
         ("rediss://h?ssl_ca_certs=/nowhere", "cannot find /nowhere"),
         ("redis://h?db=1&db=2", "is repeated"),
@@ -113,11 +113,29 @@ def test_an_option_without_effect_causes_a_warning(url: str, warning: str) -> No
 
 def test_a_client_logs_such_a_warning_once(caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(2):
-        Client("redis://h?colour=red&db=1")
-    assert caplog.messages == ["the URL of Redis: option 'colour' has no effect: it is unknown"]
+        Client("redis://h?protocol=3&db=1")
+    assert caplog.messages == [
+        "the URL of Redis: option 'protocol' has no effect: chronosd always uses RESP2"
+    ]
 
 
-@pytest.mark.parametrize("option", ["socket_connect_timeout=5s", "ssl=None", "sslmode=disable"])
+@pytest.mark.parametrize(
+    ("url", "remedy"),
+    [
+        ("redis://h?database=3", "'database'; remove it, or write db"),
+        ("rediss://h?ssl_ca_cert=/a", "or write ssl_ca_certs"),
+        ("redis+sentinel://h/m?sentinel_pass=hunter2", "or write sentinel_password"),
+        ("redis://h?port=6380", "'port'; remove it"),
+        ("unix:///run/r.sock?colour=red", "'colour'; remove it"),
+    ],
+)
+def test_an_unknown_option_is_refused(url, remedy):
+    with pytest.raises(ConfigError, match=remedy) as raised:
+        Client(url)
+    assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize("option", ["socket_connect_timeout=5s", "ssl=None"])
 def test_a_harmless_option_that_cannot_be_read_is_only_warned_of(option):
     assert parse(f"redis://h?{option}").ssl_context() is None
     assert "has no effect" in url_warnings(f"redis://h?{option}")[0]
