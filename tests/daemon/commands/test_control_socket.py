@@ -339,7 +339,8 @@ def test_stacks_shows_where_every_worker_is_also_one_that_blocks(
     assert "chronosd/worker" not in alone, "only the handler's own frames"
 
 
-def test_reload_and_restart_fail_with_code_that_cannot_be_imported(one: Daemon) -> None:
+def test_reload_and_restart_fail_with_code_that_cannot_be_imported(daemon: MakeDaemon) -> None:
+    one = daemon(config={"handlers": {"idle": "handlers:idle"}}, handlers="def idle(task): ...").start()
     (one.directory / "handlers.py").write_text("import no_such_module")
     for verb, code in (("reload", 78), ("restart", 4)):
         done = command(one, verb)

@@ -101,7 +101,8 @@ def test_overdue_tasks_of_a_queue_that_nobody_serves_are_an_error(
     redis.zadd(f"{sound.namespace}:{{default}}:scheduled", {"a": time.time() - 60})
     code, lines = doctor(sound)
     assert code == 1
-    assert "start a daemon" in lines[0]
+    assert lines[0].startswith("error: no running daemon found")
+    assert "start a daemon" in lines[1]
     sound.start()
     wait_until(lambda: sound.ledger.ends()["a"])
     assert doctor(sound)[0] == 0
@@ -125,7 +126,7 @@ def test_a_server_that_does_not_answer_is_exit_code_3(daemon: MakeDaemon, tmp_pa
     assert lines[0].startswith(f"error: no answer from Redis at unix:{tmp_path}/absent.sock: No such file")
     assert lines[0].endswith(f"redis-cli -s {tmp_path}/absent.sock PING")
     assert lines[1].startswith("warning: no running daemon found for namespace")
-    assert lines[2] == "server not checked: 2 errors"
+    assert lines[2] == "server not checked: 1 error, 1 warning"
 
 
 def test_it_fails_without_a_daemon_also_just_after_a_clean_stop(sound, fresh_server):

@@ -92,7 +92,7 @@ def test_no_listing_asks_for_everything_or_stops_the_server(
                 began_at, used_us = time.monotonic(), processor_us(redis)
                 code = run(*words, "--redis", crowded, "--namespace", "n")
                 took[" ".join(words)] = time.monotonic() - began_at
-                assert code == 0, capsys.readouterr()
+                assert code == (words == ("doctor",)), capsys.readouterr()  # no daemon runs
                 # a command also lasts while other processes have the processor
                 if processor_us(redis) - used_us >= SLOW_US:
                     slow += [(one["duration"], one["command"][:120]) for one in redis.slowlog_get(128)]

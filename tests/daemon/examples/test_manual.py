@@ -230,7 +230,7 @@ def test_a_breakpoint_in_a_handler_prompts_in_the_terminal_of_run(
         terminal.wait_for(lambda shown: "<42>" in shown.text)
         terminal.type("continue\n")
         assert client.result(task, timeout=LONG_S) == 41
-        assert one.run_command("stop").returncode == 0
+        assert one.run_command("stop", "--no-wait").returncode == 0
         assert terminal.wait(LONG_S) == 0
 
 

@@ -14,6 +14,6 @@ def test_an_expired_backlog_is_run_again_in_its_order(daemon, redis_url, namespa
         inspector = Inspector.sharing(client)
         host.start()
         wait_until(lambda: inspector.queue_stats("default").archived == 300, what="the expiry")
-        assert inspector.run_all("default").moved == 300
+        assert inspector.run_all("default", include_decisions=True).moved == 300
         wait_until(lambda: len(host.ledger.starts()) == 300, what="their runs")
     assert list(host.ledger.starts()) == ids

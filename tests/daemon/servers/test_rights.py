@@ -54,11 +54,11 @@ queue pause old
 queue resume old
 task ls default scheduled
 task show later
-task signal later go
+task signal later go true
 task run later
 task errors
 task ls --history
-task erase-history --yes
+task erase-history --all-queues --yes
 task run-all old
 task run-all --all-queues --state retry
 task cancel running

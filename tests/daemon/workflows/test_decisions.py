@@ -142,7 +142,7 @@ def test_a_bulk_rerun_repeats_failures_and_undoes_no_decision(running, client, i
         ("charge", "tolerated", ""),
         ("charge", "unhandled", ""),
         ("diverge", "diverged"),
-        ("endless", "by hand", ""),
+        ("endless", "by hand", "cancelled"),
         ("endless", "loser", "cancelled"),
         ("pay", "nested", "handled"),
         ("pay", "unhandled", ""),
@@ -160,15 +160,15 @@ def test_a_bulk_rerun_repeats_failures_and_undoes_no_decision(running, client, i
     assert (counts["new-dead-letters"], counts["handled-failures"], counts["diverged-replays"]) == (3, 6, 1)
     assert "blocked-workflow" not in counts
     reasons = json.loads(running.run_command("task", "errors", "--json").stdout)["reasons"]
-    assert sum(one["decisions"] for one in reasons) == 10
+    assert sum(one["decisions"] for one in reasons) == 11
     assert f"task run default {sleeper.id}" not in running.run_command("task", "errors").stdout
 
     before = effects(running)
     (running.directory / "works").touch()
     said = running.run_command("task", "run-all", "--all-queues")
-    assert "4 tasks now pending" in said.stdout
-    assert "left out 10 decisions" in said.stderr
-    new = ["begin by hand", "charge tolerated", "charge unhandled"]
+    assert "3 tasks now pending" in said.stdout
+    assert "left out 11 decisions" in said.stderr
+    new = ["charge tolerated", "charge unhandled"]
     wait_until(lambda: effects(running) == sorted(before + new))
     wait_until(lambda: letters(inspector) == [one for one in expected if one[-1]])
 
@@ -206,7 +206,7 @@ def test_the_console_runs_decisions_only_if_a_box_is_ticked(running, client, ins
     page = tab()
     base = log_in(page, running, "dead")
     expect(page.locator(".letter", has_text="the bank is down")).to_contain_text(
-        "1 cancelled, handled, compensated or done"
+        "1 cancelled, expired, handled, compensated or done"
     )
     expect(page.locator(".letter", has_text="remind").get_by_role("button")).to_have_text(["Delete"])
 
@@ -214,12 +214,14 @@ def test_the_console_runs_decisions_only_if_a_box_is_ticked(running, client, ins
         page.goto(f"{base.rstrip('/')}/queues/default?state=archived")
         page.get_by_role("button", name="Run all…").click()
         page.get_by_label(
-            "Also run 2 dead letters that were cancelled, handled, compensated or done"
+            "Also run 2 dead letters that were cancelled, expired, handled, compensated or done"
         ).set_checked(with_decisions)
         page.get_by_role("button", name=button).click()
 
     run_all("Run 1 dead letter", with_decisions=False)
-    expect(page.locator(".notice")).to_contain_text("2 left out as cancelled, handled, compensated or done")
+    expect(page.locator(".notice")).to_contain_text(
+        "2 left out as cancelled, expired, handled, compensated or done"
+    )
     wait_until(lambda: effects(running) == ["cancel done", "charge plain"])
     run_all("Run 0 dead letters", with_decisions=True)
     wait_until(lambda: "charge done" in effects(running))

@@ -248,7 +248,8 @@ def test_a_task_that_is_cancelled_in_a_step_without_a_clean_up_is_resumed(
     task = cancelled_in_work(without_clean_up)
     assert ended(task) == CANCELLED
     gate.set()
-    assert inspector.run_all("default").moved == 1
+    assert inspector.run_all("default").left_out == 1
+    assert inspector.run_all("default", include_decisions=True).moved == 1
     client.result(task, timeout=LONG_S)
     assert effects == ["charge", "ship", "began", "began"]
 

@@ -213,12 +213,12 @@ def test_an_operator_sees_what_a_task_waits_for_and_sends_the_signal(daemon, cli
     )
     assert parent.id in said("workflow", "show", child)
     assert f"task signal {child} first" in said("task", "show", child)
-    assert "waiting for another signal: first" in said("task", "signal", child, "second")
+    assert "waiting for another signal: first" in said("task", "signal", child, "second", "true")
     assert "already has the signal" in said("task", "signal", child, "second", "2", code=1)
     assert "not valid JSON" in said("task", "signal", child, "first", "yes", code=2)
     said("task", "signal", child, "first", '{"number": 3}')
     assert client.result(parent)[:2] == [3, True]
-    assert "has finished" in said("task", "signal", parent.id, "late", code=1)
+    assert "has finished" in said("task", "signal", parent.id, "late", "true", code=1)
     assert [(action.action, action.detail) for action in inspector.actions()][:1] == [
         ("task signal", "first")
     ]

@@ -53,7 +53,7 @@ def test_no_two_workers_have_expired_tasks_of_one_ordered_key(q, inspector):
         archive(q, [task_id])
         assert q.fetch() == [following]
     q.done("a-live")
-    inspector.run_all("q")
+    inspector.run_all("q", include_decisions=True)
     assert q.drain() == IDS[:5]
 
 

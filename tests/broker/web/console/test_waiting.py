@@ -325,7 +325,7 @@ def test_only_a_waiting_task_is_called_waiting_except_in_a_pipe(flow, parent, sa
     for words in (["ls"], ["show", "default"]):
         assert hint in say(*words, group="queue", on_terminal=True)
         assert hint not in say(*words, group="queue")
-    assert "1 retry including 1 sleeping" in say("purge", "default", "--yes", group="queue")
+    assert "1 retry including 1 sleeping" in say("purge", "default", "--waiting", "--yes", group="queue")
 
 
 @pytest.mark.parametrize(
