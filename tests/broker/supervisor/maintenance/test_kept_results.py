@@ -11,6 +11,9 @@ from chronosd.broker.connection.runners import sync_runner
 from chronosd.broker.keys import Namespace
 from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks import maintenance
+from chronosd.broker.tasks.enqueue import NewTask
+from chronosd.broker.tasks.options import Flow
+from chronosd.broker.tasks.outbox import find_conflict
 from chronosd.config.schema import JanitorConfig
 from chronosd.supervisor.maintenance import janitor
 from chronosd.supervisor.maintenance.counters import Totals
@@ -138,6 +141,8 @@ def check_that_an_id_outlasts_its_result(url, redis_of, namespace, make_full=lam
         assert DAY - LONG_S < redis.ttl(mark) <= DAY
         with pytest.raises(TaskIdConflict):
             client.enqueue("k", task_id="once", reuse_id=False, retention=DAY)
+        in_transaction = NewTask("once", b"{}", is_custom=True, flow=Flow(no_reuse=True))
+        assert runner.run(find_conflict(queue, in_transaction)) == "conflict"
         client.enqueue("k", task_id="plain", reuse_id=False, retention=DAY)
         client.enqueue("k", task_id="once")
 

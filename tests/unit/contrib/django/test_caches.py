@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -9,6 +11,7 @@ from django.core.cache.backends.redis import RedisCache
 
 from chronosd.config.load import load, load_code
 from chronosd.contrib.django import caches
+from tests.support.waiting import LONG_S
 
 REDIS = "django.core.cache.backends.redis.RedisCache"
 
@@ -71,3 +74,13 @@ def test_other_backends_and_servers(problems, url, backend, location, count):
 def test_the_default_url_does_not_stand_in_for_that_of_a_file_with_mistakes(problems, tmp_path):
     assert problems("redis://tasks/0", {"BACKEND": REDIS, "LOCATION": "redis://127.0.0.1:6379/0"}) == []
     assert list(caches.cache_problems(load_code(tmp_path / "chronos.yaml"))) == []
+
+
+@pytest.mark.integration
+def test_inline_tests_run_although_the_cache_has_the_default_url(tmp_path):
+    """Nothing connects to that URL."""
+    cache = {"BACKEND": REDIS, "LOCATION": "redis://127.0.0.1:6379/0"}
+    (tmp_path / "settings.py").write_text(f"SECRET_KEY = 'test'\nCACHES = dict(default={cache})")
+    (tmp_path / "chronos.yaml").write_text("queues: [q]\ndjango: settings\nhandlers: {k: 'builtins:repr'}")
+    source = "import chronosd.testing as t; t.RecordingClient.from_config('chronos.yaml', inline=True)"
+    subprocess.run([sys.executable, "-c", source], cwd=tmp_path, check=True, timeout=LONG_S)

@@ -148,3 +148,11 @@ def test_a_refusal_is_one_finding_for_all_daemons_and_a_failed_pass_is_one_for_e
     refused = [Daemon(f"{host}-1", alert_error="alerts.to[0] did not accept") for host in "ab"]
     failing = [Daemon(f"{host}-1", alert_error="see the log", alert_failure="unreported") for host in "cd"]
     assert codes(*refused, *failing) == ["alerts-failed", "alerts-failed", "alerts-undelivered"]
+
+
+def test_results_that_were_deleted_to_save_memory_are_a_problem_for_an_hour():
+    host = Host()
+    host.log.note_lost_results("mail")
+    for after_s, found in [(0, 1), (3599, 1), (1, 0)]:
+        host.now += after_s
+        assert codes(host) == ["results-trimmed"] * found
