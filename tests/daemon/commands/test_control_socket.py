@@ -342,9 +342,9 @@ def test_stacks_shows_where_every_worker_is_also_one_that_blocks(
 def test_reload_and_restart_fail_with_code_that_cannot_be_imported(daemon: MakeDaemon) -> None:
     one = daemon(config={"handlers": {"idle": "handlers:idle"}}, handlers="def idle(task): ...").start()
     (one.directory / "handlers.py").write_text("import no_such_module")
-    for verb, code in (("reload", 78), ("restart", 4)):
+    for verb in ("reload", "restart"):
         done = command(one, verb)
-        assert (done.returncode, "no_such_module" in done.stderr) == (code, True), done.stderr
+        assert (done.returncode, "no_such_module" in done.stderr) == (78, True), done.stderr
 
 
 def test_a_stop_that_waits_outlasts_the_web_process_and_the_embedded_server(daemon: MakeDaemon) -> None:

@@ -145,7 +145,7 @@ def test_what_an_operator_deletes_or_purges_leaves_no_lock(
     ):
         for remove in (
             lambda task_id: inspector.delete_task(task_id),
-            lambda task_id: inspector.purge("q", [state]),
+            lambda task_id: inspector.purge("q", [state], sleeping=None),
         ):
             task_id = put(bench, client, state)
             remove(task_id)
