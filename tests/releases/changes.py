@@ -148,5 +148,6 @@ CHANGES = (
         "run `embedded://` through a link `current`, in a directory that is world-writable, o"
         "r that the daemon cannot write"
     ),
+    Change("read `schedule ls` in a script"),
     Change("go back with `celery`"),
 )

@@ -48,7 +48,7 @@ def test_one_daemon_leads_and_another_continues_after_its_stop(hosts_with, prelo
         name = wait_until(lambda: beat_of(other)["leader"])
         assert name.endswith(f"pid {leader.pid}")
         assert f"standby; the leader is {name}" in other.run_command("status").stdout
-        assert "beat are not listed" in other.run_command("schedule", "ls").stderr
+        wait_until(lambda: "only the first 500 of beat's" in other.run_command("schedule", "ls").stderr)
         assert leader.stop() == 0
         hosts.check()
         assert len(leader.ledger.entries("exit")) == 1
@@ -56,7 +56,9 @@ def test_one_daemon_leads_and_another_continues_after_its_stop(hosts_with, prelo
 
 
 @pytest.mark.parametrize(("keys", "is_said"), [("celery: shop:app", True), ("handlers: [shop]", False)])
-def test_the_page_schedules_says_that_it_omits_beat(tmp_path, redis_url, namespace, keys, is_said):
+def test_the_page_schedules_says_that_no_leader_lists_the_entries(
+    tmp_path, redis_url, namespace, keys, is_said
+):
     http = "{listen: '127.0.0.1:0'}"
     text = f"queues: [celery]\nnamespace: {namespace}\nhttp: {http}\n{keys}"
     config = parse(text, source="chronos.yaml", base=tmp_path, env={})

@@ -2,7 +2,6 @@
 
 from chronosd import State
 from tests.support.interfaces.scrape import scrape
-from tests.support.interfaces.views import page
 from tests.support.waiting import wait_until
 
 HTTP = {"listen": "127.0.0.1:0"}
@@ -33,14 +32,6 @@ def test_only_the_sent_task_and_a_sender_that_fails_are_attempts(project, client
     wait_until(lambda: counts(one) == {"archived": 4, "count": 4})
     assert inspector.find_task(failing.id).state is State.ARCHIVED
     wait_until(lambda: [task.outcome for task in inspector.ended_tasks().tasks] == ["archived"] * 4)
-
-
-def test_a_schedule_whose_task_fails_has_not_succeeded(project, inspector, redis_url, namespace):
-    schedule = {"every": "1s", "kind": KIND, "queue": "celery", "args": CALL, "retention": "1h"}
-    one = project(schedules={"nightly": schedule}, workers=1).start()
-    wait_until(lambda: inspector.queue_stats("celery").archived)
-    wait_until(lambda: ">Sent to Celery</a>" in page(redis_url, namespace, "/schedules"))
-    assert one.stop() == 0
 
 
 def test_check_warns_of_proposed_arguments_that_are_no_call(project):

@@ -8,6 +8,7 @@ loses the lease exits. The modules::
     process     waits for the lease, and runs the scheduler
     lease       renews the lease, and ends a process that has lost it
     schedulers  makes the application's scheduler store each occurrence before it sends the task
+    listing     publishes the leader's entries for ``schedule ls`` and the console
     stages      detects that the leader belongs to another application or stage
     separate    in a separate ``celery beat``: makes the daemons wait, and waits for Redis
     findings    checks the scheduler for ``chronosd check``

@@ -1,4 +1,4 @@
-"""The outcome of a schedule's last task, once that task is gone."""
+"""The page Schedules: a schedule's latest task, its outcome, and the time zone of its row."""
 
 from __future__ import annotations
 
@@ -7,71 +7,110 @@ import re
 
 import pytest
 
+from chronosd import Client
 from chronosd.broker.admin.kinds import Publication, PublishedKind
-from chronosd.inspector.last_records import Search, continue_searches
-from tests.support.interfaces.views import page
+from chronosd.broker.tasks.outcomes import keep_outcome
+from chronosd.broker.tasks.schedule import enqueue_now
+from chronosd.config.load import parse
+from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
+from chronosd.web.console.app import build
+from tests.support.interfaces.schedule_rows import last_task, listed, rows
+from tests.support.interfaces.visitor import Visitor
 from tests.support.queues.ended import add, record
-from tests.support.queues.schedules import KIND, make, server_now
+from tests.support.queues.schedules import KIND, look, make, server_now
+from tests.support.waiting import LONG_S
+
+SCHEDULE = make()
 
 
 @pytest.fixture
-def task_id(bench):
-    """The id of the last task of a registered schedule."""
-    schedule, fired_at = make(), server_now(bench) - 5
-    entry = f'{{"kind": "{KIND}", "queue": "q", "spec": "@every 1s", "name": "tick"}}'
-    bench.redis.hset(bench.namespace.schedules(""), schedule.id, entry)
-    bench.redis.set(bench.namespace.schedule(schedule.id, "q").fired, fired_at)
-    return f"{schedule.id}:{fired_at}"
+def fired_at(bench):
+    """The last occurrence of a registered schedule."""
+    look(bench, SCHEDULE)
+    bench.redis.set(bench.namespace.schedule(SCHEDULE.id, "q").fired, at := server_now(bench) - 5)
+    return at
 
 
-def last_task(bench, url):
-    """The text and the link in the column Last task."""
-    cell = re.search(r'data-l="last">(.*?) <small', page(url, bench.namespace.prefix, "/schedules"))[1]
-    link = re.search(r'href="\.(.*?)"', cell)
-    return re.sub(r"<.*?>", "", cell), link and html.unescape(link[1])
+@pytest.fixture
+def shown(bench, bench_url):
+    return lambda name="tick": last_task(bench_url, bench.namespace.prefix, name)
+
+
+def keep(bench, occurrence, outcome, schedule_id=SCHEDULE.id):
+    (command,) = keep_outcome(bench.queue, f"{schedule_id}:{occurrence}", outcome)
+    bench.run(command)
 
 
 @pytest.mark.parametrize(
-    ("outcomes", "text"),
+    ("outcomes", "text", "end"),
     [
-        (["succeeded"], "Succeeded"),
-        (["discarded"], "Failed, discarded"),
-        (["cancelled"], "Cancelled"),
-        (["archived"], "Archived, then deleted"),
-        (["archived", "succeeded"], "Succeeded"),
+        (["succeeded"], "Succeeded", "succeeded"),
+        (["discarded"], "Failed, discarded", "discarded"),
+        (["cancelled"], "Cancelled", "cancelled"),
+        (["archived"], "Archived, then deleted", "deleted"),
+        (["archived", "succeeded"], "Succeeded", "succeeded"),
+        (["succeeded", ""], "Succeeded", "succeeded"),  # it ended before its manual start was recorded
+        ([], "Ended", "ended"),
     ],
 )
-def test_it_shows_the_last_record_and_links_to_it(bench, bench_url, task_id, outcomes, text):
+def test_page_and_command_show_the_last_outcome(bench, bench_url, fired_at, shown, outcomes, text, end):
     for outcome in outcomes:
-        add(bench, [record(task_id, outcome=outcome, ending=f"it has {outcome}"), record(f"{task_id}0")])
-    shown, link = last_task(bench, bench_url)
-    assert shown == text
-    assert f"it has {outcomes[-1]}" in page(bench_url, bench.namespace.prefix, link)
+        keep(bench, fired_at, outcome)
+    assert shown() == text
+    assert listed(bench_url, bench.namespace.prefix)["tick"]["last_task"]["end"] == end
 
 
-def test_without_a_record_it_has_only_ended(bench, bench_url, task_id):
-    add(bench, [record("other", args=task_id)])
-    assert last_task(bench, bench_url) == ("Ended", None)
+def test_the_outcome_of_an_earlier_task_is_not_shown(bench, fired_at, shown):
+    keep(bench, fired_at - 1, "succeeded")
+    assert shown() == "Ended"  # as when a daemon of 1.3.0 has run the latest task
+    keep(bench, fired_at, "discarded")
+    keep(bench, fired_at - 1, "succeeded")
+    assert shown() == "Failed, discarded"
 
 
-@pytest.mark.parametrize(
-    ("outcome", "text"), [(None, "Sent to Celery"), ("succeeded", "Sent to Celery"), ("expired", "Expired")]
-)
-def test_the_sender_of_a_celery_task_never_succeeds(bench, bench_url, task_id, outcome, text):
+def test_the_latest_task_is_shown_whoever_started_it(bench, fired_at, shown):
+    keep(bench, fired_at, "succeeded")
+    task_id = bench.runner.drive(enqueue_now(bench.namespace, SCHEDULE))
+    assert shown() == "Pending"
+    later = int(task_id.rpartition(":")[2]) + 1
+    bench.redis.set(bench.namespace.schedule(SCHEDULE.id, "q").fired, later)
+    keep(bench, later, "expired")
+    assert shown() == "Expired"
+
+
+def test_with_a_history_the_outcome_links_to_its_record(bench, bench_url, fired_at, tmp_path):
+    keep(bench, fired_at, "discarded")
+    add(bench, [record(SCHEDULE.task_id(fired_at), outcome="discarded", ending="no such table")])
+    text = f"namespace: {bench.namespace.prefix}\nqueues: [q]\nhandlers: {{k: m:f}}\nhistory: {{}}\n"
+    config = parse(text, source="chronos.yaml", base=tmp_path, env={})
+    browser = Visitor(build(SharedStatus(), ConsoleSpec(config, bench_url, b"", b"")))
+    link = re.search(r'data-l="last"><a [^>]*href="\.(.*?)"', browser.get("/schedules").text)[1]
+    assert "no such table" in browser.get(html.unescape(link)).text
+
+
+def test_a_celery_task_that_was_deleted_unsent_is_not_shown_as_sent(bench, fired_at, shown):
     bench.run(Publication(bench.namespace, ["q"], {KIND: PublishedKind(is_adapted=True)}).store())
-    add(bench, [record(task_id, outcome=outcome)] if outcome else [])
-    assert last_task(bench, bench_url)[0] == text
+    assert shown() == "Ended"
+    keep(bench, fired_at, "sent")
+    assert shown() == "Sent to Celery"
 
 
-def test_a_search_reads_a_part_of_a_long_history_and_the_next_continues(bench, inspector):
-    searches = {("q", "job"): Search.since(server_now(bench))}
-    add(bench, [record("job", outcome="archived")])
-    for number in range(300):
-        add(bench, [record(str(number))])
-    add(bench, [record("job")])
-    outcomes = []
-    for _ in range(2):
-        searches = inspector.core.drive(continue_searches(bench.namespace, searches, within_s=0))
-        found = searches["q", "job"].last_record
-        outcomes.append(found and found.outcome)
-    assert outcomes == [None, "succeeded"]
+def test_an_outcome_expires_and_is_deleted_with_its_stored_schedule(bench, bench_url, shown):
+    key = bench.queue.outcome("digest#stored")
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
+        client.schedule("digest", KIND, {}, every="1h", queue="q")
+        keep(bench, f"now:{server_now(bench)}", "succeeded", "digest#stored")
+        assert shown("digest") == "Succeeded"
+        assert bench.redis.ttl(key) > 366 * 86_400
+        client.unschedule("digest")
+    assert not bench.redis.exists(key)
+    keep(bench, server_now(bench), "succeeded", "digest#stored")  # its task was still running
+    assert not bench.redis.exists(key)
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "Asia/Kathmandu"])
+def test_the_next_time_is_in_the_zone_of_the_schedule(bench, bench_url, zone):
+    look(bench, make(f"CRON_TZ={zone} 0 3 * * *"))
+    _, when, following, *_ = rows(bench_url, bench.namespace.prefix)["tick"]
+    assert when == f"every day at 03:00 0 3 * * * {zone}"
+    assert re.search(r" 03:00(:00)?$", following)
