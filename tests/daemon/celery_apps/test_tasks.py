@@ -157,13 +157,18 @@ def test_the_error_for_an_unknown_task_points_to_the_application(running, tasks)
 
 def test_a_command_enqueues_a_celery_task_in_the_form_of_apply_async(running, tasks):
     def enqueue(args):
-        done = running.run_command("enqueue", "shop.record", json.dumps(args), "--queue", "celery", "--json")
-        return json.loads(done.stdout)["id"]
+        return running.run_command("enqueue", "shop.record", json.dumps(args), "--queue", "celery")
 
-    enqueue({"kwargs": {"label": "by command"}})
+    assert enqueue({"kwargs": {"label": "by command"}}).returncode == 0
     wait_until(lambda: [entry for entry in running.ledger.entries("start") if entry.note == "by command"])
-    for wrong in ({"label": "x"}, {"args": "(1, 2)", "kwargs": "{}"}):
-        assert '{"args": [...], "kwargs": {...}}' in archived(tasks, enqueue(wrong)).message.last_err
+    form = '{"args": [...], "kwargs": {...}}'
+    with Client(running.redis_url, namespace=running.namespace, timeout=LONG_S) as client:
+        for wrong in ({"label": "x"}, {"args": "(1, 2)", "kwargs": "{}"}):
+            assert form in enqueue(wrong).stderr
+            assert (
+                form
+                in archived(tasks, client.enqueue("shop.record", wrong, queue="celery").id).message.last_err
+            )
 
 
 # -- lost workers ---------------------------------------------------------------------------------------

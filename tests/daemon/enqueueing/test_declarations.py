@@ -58,7 +58,7 @@ def test_the_command_applies_them_while_no_daemon_runs(daemon, redis, redis_url,
     assert unknown.returncode == 0
     assert "kind 'pai' (did you mean 'pay'?)" in unknown.stderr
     server = ("--redis", redis_url, "--namespace", ns.prefix)
-    assert " ledger " in one.run_command("enqueue", "pay", *server).stdout
+    assert " ledger " in one.run_command("enqueue", "pay", '{"account": "a"}', *server).stdout
 
 
 def test_a_schedule_of_the_file_must_name_the_declared_queue(daemon):
