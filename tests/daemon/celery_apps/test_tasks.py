@@ -5,7 +5,7 @@ import json
 import pytest
 
 from chronosd import Client, State
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SCENARIOS = """
 calls = {
@@ -165,10 +165,8 @@ def test_a_command_enqueues_a_celery_task_in_the_form_of_apply_async(running, ta
     with Client(running.redis_url, namespace=running.namespace, timeout=LONG_S) as client:
         for wrong in ({"label": "x"}, {"args": "(1, 2)", "kwargs": "{}"}):
             assert form in enqueue(wrong).stderr
-            assert (
-                form
-                in archived(tasks, client.enqueue("shop.record", wrong, queue="celery").id).message.last_err
-            )
+            task = client.enqueue("shop.record", wrong, queue="celery")
+            assert form in archived(tasks, task.id).message.last_err
 
 
 # -- lost workers ---------------------------------------------------------------------------------------
