@@ -118,7 +118,8 @@ CHANGES = (
     Change("enqueue in long loops on an embedded server"),
     Change("get the warning that a Django cache uses chronosd's Redis database"),
     Change(
-        "get a warning from `check` that a value in the file is misread, or that `$CHRONOSD_REDIS_URL` is ignored"
+        "get a warning from `check` that a value in the file is misread, or that"
+        " `$CHRONOSD_REDIS_URL` is ignored"
     ),
     Change("have an unknown option in the Redis URL, or an empty variable in `redis` or `namespace`"),
     Change("pass `pause_key` a Unix time, or `limit_key` or `--rate` a rate such as `1.000/h`"),

@@ -157,7 +157,7 @@ def test_records_are_erased_as_the_manual_says(start, client, inspector, redis, 
     records(inspector, 1)
     one.write_config({"handlers": ["handlers"], "history": {"values": False}})
     assert one.run_command("reload", "--wait").returncode == 0
-    assert one.run_command("task", "erase-history", "--yes").returncode == 0
+    assert one.run_command("task", "erase-history", "--all-queues", "--yes").returncode == 0
     client.enqueue("echo", {"to": "acme"})
     client.enqueue("fail", {}, max_retry=0)
     assert {(task.args, task.result, task.error) for task in records(inspector, 2).values()} == {("", "", "")}

@@ -22,6 +22,13 @@ def test_the_same_settings_in_another_order_are_no_change() -> None:
     assert change(BASE, again) == Difference((), (), ())
 
 
+def test_the_secrets_in_a_schedules_arguments_are_masked() -> None:
+    text = BASE + "schedules: {s: {kind: mail, every: 1h, args: {token: hunter2, to: %s}}}"
+    assert change(text % "ada", text % "bob").lines == (
+        "schedules.s.args: {'token': '***', 'to': 'ada'} to {'token': '***', 'to': 'bob'}",
+    )
+
+
 def test_queues_that_come_go_and_change_are_told() -> None:
     found = change(BASE, BASE.replace("{default: 3, low: 1}", "{default: 5, fast: 2}"))
     assert found.lines == (

@@ -21,7 +21,7 @@ def test_queues_and_handlers_are_enough_and_the_rest_has_the_documented_defaults
     assert (config.shutdown_timeout, config.kill_grace, config.stall_timeout) == (25.0, 5.0, 300.0)
     assert config.max_crashes == 3
     assert (config.janitor.interval, config.janitor.archived_retention) == (60.0, 90 * 86_400.0)
-    assert (config.janitor.max_archived, config.janitor.max_completed) == (0, 10_000)
+    assert (config.janitor.max_archived, config.janitor.max_completed) == (0, None)
     assert (config.log.level, config.log.format) == ("info", "auto")
     assert (config.http, config.on_dead_letter, config.schedules) == (None, None, {})
 

@@ -99,7 +99,8 @@ def test_show_says_so_if_the_history_cannot_be_read(call, bench):
         ("ls --history --until soon", 2, "--until must be a time"),
         ("ls typo --history", 1, "no queue 'typo'"),
         ("erase-history typo --yes", 1, "no queue 'typo'"),
-        ("erase-history", 2, "add --yes"),
+        ("erase-history --all-queues", 2, "add --yes"),
+        ("erase-history --yes", 2, "pass either QUEUE or --all-queues"),
     ],
 )
 def test_mistakes_are_errors(call, line, code, said):
@@ -113,7 +114,7 @@ def test_erasing_deletes_records_and_no_task(call, bench, other, inspector):
     bench.add("a")
     assert call("erase-history other --yes --json")[:2] == (0, '{"erased":["other"]}\n')
     assert [task.id for task in inspector.ended_tasks().tasks] == ["a"]
-    assert call("erase-history --yes")[:2] == (0, "erased the history of 1 queue\n")
+    assert call("erase-history --all-queues --yes")[:2] == (0, "erased the history of 1 queue\n")
     assert not bench.redis.exists(bench.queue.ended, other.queue.ended)
     assert inspector.show_task("q", "a").id == "a"
     assert [action.action for action in inspector.actions()] == ["task erase-history"] * 2
