@@ -18,11 +18,14 @@ LINK = "http://127.0.0.1:9980/login?once=hunter2"
 BROWSER = """
 import http.client, json, os, socket, sys, urllib.parse
 url = urllib.parse.urlsplit(sys.argv[2])
-idle = socket.create_connection((url.hostname, url.port))
-connection = http.client.HTTPConnection(url.netloc)
-connection.request("GET", "/")
+location = None
+if not url.query:  # otherwise it is the link itself, at which no server listens
+    idle = socket.create_connection((url.hostname, url.port))
+    connection = http.client.HTTPConnection(url.netloc)
+    connection.request("GET", "/")
+    location = connection.getresponse().getheader("location")
 with open(sys.argv[1] + ".new", "w") as file:
-    json.dump([sys.argv, connection.getresponse().getheader("location")], file)
+    json.dump([sys.argv, location], file)
 os.rename(file.name, sys.argv[1])
 """
 
