@@ -5,7 +5,7 @@ import json
 import pytest
 
 from chronosd import Client, State
-from tests.support.waiting import wait_until
+from tests.support.waiting import LONG_S, wait_until
 
 SCENARIOS = """
 calls = {
@@ -157,13 +157,16 @@ def test_the_error_for_an_unknown_task_points_to_the_application(running, tasks)
 
 def test_a_command_enqueues_a_celery_task_in_the_form_of_apply_async(running, tasks):
     def enqueue(args):
-        done = running.run_command("enqueue", "shop.record", json.dumps(args), "--queue", "celery", "--json")
-        return json.loads(done.stdout)["id"]
+        return running.run_command("enqueue", "shop.record", json.dumps(args), "--queue", "celery")
 
-    enqueue({"kwargs": {"label": "by command"}})
+    assert enqueue({"kwargs": {"label": "by command"}}).returncode == 0
     wait_until(lambda: [entry for entry in running.ledger.entries("start") if entry.note == "by command"])
-    for wrong in ({"label": "x"}, {"args": "(1, 2)", "kwargs": "{}"}):
-        assert '{"args": [...], "kwargs": {...}}' in archived(tasks, enqueue(wrong)).message.last_err
+    form = '{"args": [...], "kwargs": {...}}'
+    with Client(running.redis_url, namespace=running.namespace, timeout=LONG_S) as client:
+        for wrong in ({"label": "x"}, {"args": "(1, 2)", "kwargs": "{}"}):
+            assert form in enqueue(wrong).stderr
+            task = client.enqueue("shop.record", wrong, queue="celery")
+            assert form in archived(tasks, task.id).message.last_err
 
 
 # -- lost workers ---------------------------------------------------------------------------------------
@@ -561,7 +564,7 @@ def test_hidden_arguments_stay_hidden_in_retries_and_in_the_log(project, inspect
     """)
     wait_until(lambda: inspector.queue_stats("celery").archived == 2)
     assert {task.kind: task.args for task in inspector.list_tasks("celery", "archived").tasks} == {
-        "shop.logs_in": {"args": "(***)", "kwargs": "{***}"},
+        "shop.logs_in": {"arg_masks": [0, 1], "args": "(***)", "kwargs": "{***}"},
         "shop.pages": {"args": "(2,)", "kwargs": "{}"},
     }
     assert one.stop() == 0
