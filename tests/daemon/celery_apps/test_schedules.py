@@ -34,6 +34,10 @@ def parent(self):
 def child():
     raise OSError("closed")
 
+@app.task(bind=True)
+def later(self):
+    raise self.retry(countdown=3600)
+
 @app.task
 def unserved(): ...
 """
@@ -41,7 +45,7 @@ SHOWN = {"bad": "Dead letter", "expected": "Failed", "routed": "Succeeded", "par
 
 
 def test_a_celery_kind_shows_the_outcome_of_celerys_task(program, inspector, redis, ns, redis_url, namespace):
-    shown = SHOWN | {"unserved": "Pending"}
+    shown = SHOWN | {"unserved": "Pending", "later": "Waiting"}
     schedules = {name: {"every": "24h", "kind": f"shop.{name}", "queue": "celery"} for name in shown}
     schedules["bad"]["retention"] = "1h"
     one = program(KINDS, schedules=schedules, queues=["celery", "other"]).start()
@@ -52,10 +56,11 @@ def test_a_celery_kind_shows_the_outcome_of_celerys_task(program, inspector, red
     queue = ns.queue("celery")
     wait_until(lambda: not (redis.zcard(queue.scheduled) or redis.xlen(queue.stream)), what="the child")
     assert last_task(redis_url, namespace, "parent") == "Succeeded"
-    dead = listed(redis_url, namespace)["bad"]["last_task"]
-    assert (dead["end"], inspector.queue_stats("celery").archived) == ("archived", 1)
-    assert one.run_command("task", "rm", dead["id"]).returncode == 0
-    assert last_task(redis_url, namespace, "bad") == "Archived, then deleted"
+    assert inspector.queue_stats("celery").archived == 1
+    for name, text in {"bad": "Archived, then deleted", "later": "Cancelled"}.items():
+        task_id = listed(redis_url, namespace)[name]["last_task"]["id"]
+        assert one.run_command("task", "rm", task_id, "--yes").returncode == 0
+        wait_until(lambda name=name, text=text: last_task(redis_url, namespace, name) == text)
 
 
 DEFAULT = """
