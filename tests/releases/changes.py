@@ -150,5 +150,16 @@ CHANGES = (
         "r that the daemon cannot write"
     ),
     Change("read `schedule ls` in a script"),
+    Change("have a schedule without `misfire`"),
+    Change("have a cron schedule in an hour that daylight saving skips or repeats"),
+    Change(
+        "get a warning of a schedule's two day fields, of a step such as `*/90`, of Django's"
+        " `TIME_ZONE`, or of arguments that do not fit"
+    ),
+    Change("call `function.schedule` in a view or a task"),
+    Change(
+        "give several hosts a schedule with the same name and kind, but other arguments"
+        " or another shared queue"
+    ),
     Change("go back with `celery`"),
 )

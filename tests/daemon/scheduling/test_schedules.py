@@ -14,6 +14,8 @@ import pytest
 import redis as redis_py
 
 from chronosd import Client, Inspector
+from chronosd.inspector.operations import list_tasks
+from chronosd.task import State
 from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.faults.clocks import Clock
 from tests.support.queues.queue_view import QueueView
@@ -236,3 +238,59 @@ def test_intervals_with_a_start_fire_at_their_times_from_the_file_the_code_and_r
     listing = app.run_command("schedule", "ls").stdout
     assert "2999-01-01T00:00:00+00:00" in listing
     assert "Asia/Kolkata" in listing
+
+
+ONCE = """
+    from tests.support.apps.ledger import Ledger
+
+    ledger = Ledger.of_environment()
+
+    async def tick(task):
+        with ledger.run(f"{task.scheduled_at.timestamp():.0f}", task.attempt):
+            return [str(task.scheduled_at.tzinfo), len(task.headers.get("long", ""))]
+"""
+
+
+@pytest.mark.parametrize("server_name", ["server", "cluster"])
+def test_two_daemons_enqueue_each_occurrence_once_through_edits_and_a_kill(daemon, request, server_name):
+    def config(**edit):
+        schedule = every(start="2027-01-01 00:00", retention="1h", **edit)
+        return {"handlers": HANDLERS, "queues": ["default", "other"], "schedules": {"s": schedule}}
+
+    def let_one_fire():
+        newest = max(ticks(first) | ticks(second), default=0)
+        wait_until(lambda: max(ticks(first) | ticks(second), default=0) > newest)
+
+    url = request.getfixturevalue(server_name).url
+    first, second = (daemon(handlers=ONCE, config=config(), redis_url=url).start() for _ in range(2))
+    for edit in ({"args": {"n": 1}}, {"timezone": "UTC"}, {"queue": "other"}):
+        for one in (first, second):
+            let_one_fire()
+            one.write_config(config(**edit))
+            one.ask("reload", wait=True)
+    first.kill()
+    let_one_fire()
+    with Inspector(url, namespace=first.namespace, timeout=LONG_S) as inspector:
+        assert second.stop() == 0
+        ids = [
+            task.id
+            for queue in ("default", "other")
+            for state in (State.PENDING, State.ACTIVE, State.COMPLETED)
+            for task in list_tasks(inspector, queue, state)
+        ]
+    seconds = sorted(int(task_id.rpartition(":")[2]) for task_id in ids)
+    assert seconds == list(range(seconds[0], seconds[-1] + 1))
+
+
+def test_a_skipped_occurrence_is_a_finding_and_a_stored_schedule_s_task_has_its_zone(daemon, client, redis):
+    schedule = {"cron": "@yearly", "kind": "tick", "misfire": "skip"}
+    one = daemon(handlers=ONCE, config={"handlers": HANDLERS}, schedules={"yearly": schedule}).start()
+    (last,) = wait_until(lambda: redis.keys(f"{one.namespace}:sched:*:last"))
+    client.schedule(
+        "s", "tick", cron="@yearly", timezone="Asia/Tokyo", retention="1h", headers={"long": "x" * 4085}
+    )
+    assert one.stop() == 0
+    redis.set(last, 0)
+    task_id = one.start().run_command("schedule", "run", "s").stdout.split()[0]
+    assert client.result(task_id, timeout=LONG_S) == ["Asia/Tokyo", 4085]
+    wait_until(lambda: "skipped within the last hour: yearly" in one.run_command("doctor").stdout)

@@ -1,14 +1,16 @@
 """Schedules that are valid, but do not do what their author expects."""
 
+import re
 import sys
 from types import SimpleNamespace
 
 import pytest
 
 from chronosd.config.load import load as load_config
+from chronosd.config.schedule_times import time_problem, time_warnings
 from chronosd.config.schema import ScheduleConfig
+from chronosd.errors import ConfigError, InvalidTask
 from chronosd.handlers.loading.load import load
-from chronosd.handlers.schedules import schedule_warnings
 from tests.support.apps.application import own_application as own_application
 from tests.support.apps.application import write_files
 
@@ -48,6 +50,13 @@ APPLICATION = """
         ("0 9 8-14 */3 fri", "UTC", 'write "0 9 * */3 fri#2" for the second'),
         ("0 9 1-31/2 * mon", "UTC", "both day fields are restricted"),
         ("0 9 L * 1-5", "UTC", "both day fields are restricted"),
+        ("0 10 1-7 * 1", "UTC", 'write "0 10 * * 1#1" for the first'),
+        ("*/90 * * * *", "UTC", "write `every: 90min`"),
+        ("0 */48 * * *", "UTC", "write `every: 48h`"),
+        ("0 0 * * 0-6/14", "UTC", "write `every: 14d`"),
+        ("*/60 */24 * * *", "UTC", None),
+        ("TZ=America/New_York */30 2 * 3 sun#2", "UTC", "never fires"),
+        ("TZ=America/New_York 30 2 * 3 sun#2", "UTC", None),
         ("0 9 ? * tue#1", "Etc/UTC", None),
         ("@daily", "Europe/London", "set timezone to Europe/London"),
         ("@hourly", "Asia/Kolkata", "set timezone to Asia/Kolkata"),
@@ -57,22 +66,40 @@ APPLICATION = """
         ("@daily", None, None),
     ],
 )
-def test_only_times_that_may_surprise_get_a_warning(monkeypatch, cron, django_zone, warning):
+def test_only_times_that_may_surprise_are_refused_or_get_a_warning(monkeypatch, cron, django_zone, warning):
     settings = SimpleNamespace(configured=True, TIME_ZONE=django_zone)
     monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
-    found = [text for _, text in schedule_warnings(ScheduleConfig(kind="k", cron=cron))]
+    config = ScheduleConfig(kind="k", cron=cron)
+    problem = time_problem(config.rule)
+    found = [problem] if problem else [text for _, text in time_warnings(config)]
+    assert bool(problem) == bool(warning and not re.search("and then|or write", warning))
     assert len(found) == bool(warning)
     assert all(warning in text for text in found)
 
 
-def test_a_declaration_in_a_view_gets_one_warning(tmp_path, own_application, caplog):
+def test_a_declaration_in_a_view_is_refused(tmp_path, own_application):
     file = "{queues: default, handlers: digests, setup: 'digests:setup'}"
     write_files(tmp_path, {"digests.py": APPLICATION, "chronos.yaml": file})
     assert len(load(load_config(tmp_path / "chronos.yaml")).schedules) == 2
     sys.modules["digests"].factory()
-    assert caplog.messages == []
-    for user in (3, 4):
-        sys.modules["digests"].subscribe(user)
-    (warning,) = caplog.messages
-    assert "digests.py:8 " in warning
-    assert "client.schedule(" in warning
+    with pytest.raises(InvalidTask, match=r"not called during an import.*client\.schedule\("):
+        sys.modules["digests"].subscribe(3)
+    assert len(sys.modules["digests"].digest.declaration.schedules) == 2
+
+
+def test_a_web_server_can_import_times_that_a_daemon_refuses(tmp_path, own_application, monkeypatch):
+    source = "from chronosd import handler\n@handler(cron='0 10 1-7 * 1')\ndef report(): ..."
+    write_files(tmp_path, {"reports.py": source, "chronos.yaml": "{queues: default, handlers: reports}"})
+    monkeypatch.syspath_prepend(tmp_path)
+    assert __import__("reports").report.kind.name == "reports.report"
+    with pytest.raises(ConfigError, match=r"schedule reports\.report: both day fields"):
+        load(load_config(tmp_path / "chronos.yaml"))
+
+
+@pytest.mark.parametrize("args", ["{user: abc}", "{}"])
+def test_arguments_in_the_file_that_do_not_fit_are_refused(tmp_path, own_application, args):
+    schedule = f"{{s: {{kind: digests.digest, every: 1d, args: {args}}}}}"
+    file = f"{{queues: default, handlers: digests, schedules: {schedule}}}"
+    write_files(tmp_path, {"digests.py": APPLICATION, "chronos.yaml": file})
+    with pytest.raises(ConfigError, match=r"schedules\.s\.args: .*user"):
+        load(load_config(tmp_path / "chronos.yaml"))

@@ -18,7 +18,7 @@ def test_a_cron_in_a_zone_and_an_interval_are_read_into_rules() -> None:
     config = read(
         with_schedules(
             'nightly: {cron: "0 3 * * *", timezone: Europe/Berlin, kind: "email:send", args: {b: 1, a: [x]}}',
-            "ping: {every: 1m30s, kind: ping, queue: low, misfire: fire_once}",
+            "ping: {every: 1m30s, kind: ping, queue: low, misfire: skip}",
             'go: {cron: "CRON_TZ=Asia/Seoul 0 9 * * *", kind: k}',
             'also: {cron: "@every 2h", kind: k}',
         )
@@ -26,8 +26,8 @@ def test_a_cron_in_a_zone_and_an_interval_are_read_into_rules() -> None:
     nightly, ping, go, also = schedules_of(config)
     assert isinstance(nightly.rule, Cron)
     assert nightly.rule.spec == "CRON_TZ=Europe/Berlin 0 3 * * *"
-    assert (nightly.queue, nightly.misfire, nightly.payload) == ("default", "skip", b'{"a":["x"],"b":1}')
-    assert (ping.rule, ping.queue, ping.misfire, ping.payload) == (Every(90), "low", "fire_once", b"{}")
+    assert (nightly.queue, nightly.misfire, nightly.payload) == ("default", "fire_once", b'{"a":["x"],"b":1}')
+    assert (ping.rule, ping.queue, ping.misfire, ping.payload) == (Every(90), "low", "skip", b"{}")
     assert go.rule.timezone == "Asia/Seoul"
     assert also.rule == Every(7200)
 

@@ -347,14 +347,27 @@ def test_the_pause_of_a_declared_schedule_outlasts_a_change_of_its_queue(
     assert [fire_in("b", 12), fire_in("a", 13)] == ["fired", "fired"]
 
 
-def test_a_time_that_daylight_saving_skips_gets_one_warning(
-    any_client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_uneven_times_get_one_warning(any_client: Client, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.WARNING, "chronosd.client"):
-        for name, hour in (("a", 8), ("b", 2), ("c", 2)):
-            any_client.schedule(name, "k", cron=f"30 {hour} * * *", timezone="Europe/Berlin")
-    (warning,) = [message for message in caplog.messages if "daylight" in message]
-    assert warning.startswith("schedule b: cron: daylight saving time in Europe/Berlin ")
+        for name, step in (("a", 5), ("b", 7), ("c", 7)):
+            any_client.schedule(name, "k", cron=f"*/{step} * * * *")
+    (warning,) = [message for message in caplog.messages if "uneven" in message]
+    assert warning.startswith("schedule b: cron: */7 ")
+
+
+@pytest.mark.parametrize(("spec", "misfire"), [("0 10 1-7 * 1", "fire_once"), ("0 */48 * * *", "skip")])
+def test_a_schedule_keeps_firing_as_it_was_stored(client: Client, stage: Stage, spec, misfire) -> None:
+    client.schedule("s", "k", cron="@yearly", misfire=misfire)
+    stored = stage.run(redis_command("HGET", stage.queue.timetable, "s"))
+    stage.run(redis_command("HSET", stage.queue.timetable, "s", stored.replace(b"@yearly", spec.encode())))
+    assert client.pause_schedule("s")
+    assert client.resume_schedule("s")
+    stage.job = StoredSchedules(on_missed=(missed := []).append)
+    stage.make_due("s", ago=30 * 86_400)
+    stage.fire()
+    assert (stage.info("s").spec, stage.info("s").misfire) == (spec, misfire)
+    assert missed == ["s"] * (misfire == "skip")
+    assert stage.pending() or missed
 
 
 def test_deleting_leaves_no_key(client: Client, stage: Stage) -> None:

@@ -17,6 +17,7 @@ from chronosd.broker.commands import redis_command
 from chronosd.handlers.loading.check import check_imports
 from chronosd.inspector.operations import run_schedule
 from chronosd.supervisor.maintenance.scheduler import LATE_S
+from chronosd.testing import make_task
 from tests.support.apps.application import own_application as own_application
 from tests.support.queues.schedule_forms import Deployment
 from tests.support.waiting import wait_until
@@ -85,18 +86,33 @@ def local_times(app, shown, **keys):
     return info.zone, {shown(datetime.fromtimestamp(at, ZoneInfo(info.zone))) for at in info.next_times}
 
 
+def scheduled_at(app, is_by_hand=False):
+    app.define(every="1h", start="2020-01-01 00:00", timezone="Asia/Tokyo")
+    before = int(app.inspector.server_time())
+    run_by_hand(app) if is_by_hand else app.fire(ago=before % HOUR)
+    stored = app.inspector.find_task(app.tasks[0])
+    task = make_task(None, id=stored.message.id, headers=stored.headers)
+    expected = before if is_by_hand else before - before % HOUR
+    assert expected <= task.scheduled_at.timestamp() <= app.inspector.server_time()
+    assert is_by_hand or task.scheduled_at.timestamp() % HOUR == 0
+    return str(task.scheduled_at.tzinfo), task.headers
+
+
 def counts_from_first_sight(app):
     before = int(app.inspector.server_time())
     app.define(**HOURLY)
     return before <= app.info.next_times[0] - HOUR <= app.inspector.server_time() and not app.tasks
 
 
-def warns(app, text, django_zone=None, **keys):
+def refuses(app, text, django_zone=None, **keys):
     settings = SimpleNamespace(configured=django_zone is not None, TIME_ZONE=django_zone)
     with pytest.MonkeyPatch.context() as patch:  # real settings can be configured only once in a process
         patch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
-        app.define(**keys)
-        return sum(text in warning for warning in [*check_imports(app.config).warnings, *app.log.messages])
+        try:
+            app.define(**keys)
+        except ChronosError as error:
+            return text in str(error)
+        return check_imports(app.config).warnings
 
 
 def options(app, redeclared=None, **keys):
@@ -242,7 +258,7 @@ def is_rejected(app, *names, **keys):
 
 
 def tasks_of_slow_backlog(app):
-    app.deploy({f"s{n}": {"every": "1h", "args": {"n": n}} for n in range(70)})
+    app.deploy({f"s{n}": {"every": "1h", "misfire": "skip", "args": {"n": n}} for n in range(70)})
 
     def begin():  # tries again if the machine was too slow even for the first batch
         at = app.make_due(ago=LATE_S)  # the last second in which it is only late
@@ -268,20 +284,22 @@ RULES = {
     # occurrences
     "one task, whichever daemon is first": (tasks_of_two_daemons, (1, 0)),
     "task id": (start_of_id, "job:@every 1h0m0s", Differs("redis", "s", "`digest:42#stored:1772434800`")),
+    "scheduled_at": (scheduled_at, ("Asia/Tokyo", {})),
+    "scheduled_at of a manual run": (partial(scheduled_at, is_by_hand=True), ("Asia/Tokyo", {})),
     "leader": (has_leader, True, Differs("redis", False, "It has no leader")),
     "unserved queue": (
         fires_for_unserved_queue,
         True,
         Differs("redis", False, "Only daemons that serve its queue fire it"),
     ),
-    "skip": (partial(hours_fired, ago=2 * HOUR + 60), []),
-    "fire_once": (partial(hours_fired, ago=2 * HOUR + 60, misfire="fire_once"), [2]),
-    "due during the import": (partial(hours_fired, ago=HOUR + 60, import_s=2 * HOUR), [0, 1]),
-    "due before the import": (partial(hours_fired, ago=HOUR + 60, import_s=600), [1]),
+    "skip": (partial(hours_fired, ago=2 * HOUR + 60, misfire="skip"), []),
+    "fire_once by default": (partial(hours_fired, ago=2 * HOUR + 60), [2]),
+    "due during the import": (partial(hours_fired, ago=HOUR + 60, import_s=2 * HOUR, misfire="skip"), [0, 1]),
+    "due before the import": (partial(hours_fired, ago=HOUR + 60, import_s=600, misfire="skip"), [1]),
     "several due during a restart": (
         late_occurrences_all_fire,
         False,
-        Differs("redis", True, "a stored schedule enqueues each"),
+        Differs("redis", True, "only a stored schedule enqueues each"),
     ),
     "reload during a slow backlog": (tasks_of_slow_backlog, 70),
     # times
@@ -296,10 +314,11 @@ RULES = {
         ("UTC", {(2, True)}),
     ),
     "last day": (partial(local_times, shown=lambda at: at.day, cron="0 9 L apr *"), ("UTC", {30})),
-    "both day fields": (partial(warns, text='write "0 9 * * tue#1"', cron="0 9 1-7 * tue"), 1),
-    "daylight saving": (partial(warns, text="daylight", cron="30 2 * * *", timezone="Europe/Berlin"), 1),
-    "Django's zone": (partial(warns, **MOSCOW, cron="30 9 * * *"), 1),
-    "Django's zone and a stated zone": (partial(warns, **MOSCOW, cron="30 9 * * *", timezone="UTC"), 0),
+    "both day fields": (partial(refuses, text='write "0 9 * * tue#1"', cron="0 9 1-7 * tue"), True),
+    "daylight saving": (partial(refuses, text="daylight", cron="30 2 * * *", timezone="Europe/Berlin"), []),
+    "long step": (partial(refuses, text="every: 90min", cron="*/90 * * * *"), True),
+    "Django's zone": (partial(refuses, **MOSCOW, cron="30 9 * * *"), True),
+    "Django's zone and a stated zone": (partial(refuses, **MOSCOW, cron="30 9 * * *", timezone="UTC"), []),
     "fraction of a second": (partial(is_rejected, every="1.5s"), True),
     "cron and every": (partial(is_rejected, every="1h", cron="@daily"), True),
     "interval with a zone": (partial(is_rejected, every="1h", timezone="UTC"), True),
