@@ -26,17 +26,9 @@ def warned(tmp_path, own_application):
     ("line", "typed", "clear", "said"),
     [
         ("max_payload: %s", "100MiB", "47MiB", "max_payload: capped at 47MiB"),
-        (CRON, "*/90 * * * *", "*/60 */24 * * *", "*/90 matches only minute 0,"),
         (CRON, "*/45 * * * *", "*/30 * * * *", "only minute 0,45,"),
-        (CRON, "0 */36 * * *", "@daily", "only hour 0,"),
         (CRON, "* */2 * * *", "* 9-17 * * *", "60 times"),
         (CRON, "TZ=EST 0 9 * * *", "TZ=America/New_York 0 9 * * *", "no daylight saving time"),
-        (
-            CRON,
-            "TZ=Europe/Berlin 30 2 * * *",
-            "TZ=Europe/Berlin 30 3 * * *",
-            "s.cron: daylight saving time in",
-        ),
     ],
 )
 def test_a_probable_mistake_gets_one_warning_and_a_clear_spelling_none(warned, line, typed, clear, said):

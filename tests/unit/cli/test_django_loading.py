@@ -269,9 +269,13 @@ def test_an_error_of_settings_from_the_environment_names_them(check, monkeypatch
     assert problem["message"].startswith("setting up mysite.web from $DJANGO_SETTINGS_MODULE raised")
 
 
-def test_a_cron_without_a_zone_stays_in_utc_with_a_warning(check):
+def test_a_cron_without_a_zone_is_refused_and_keeps_its_times_with_utc(check):
     job = "from chronosd import handler\n@handler('job', cron='30 9 * * *')\ndef job(): ..."
     in_file = "schedules: {daily: {kind: ordinary, cron: '30 9 * * *'}}"
     report = check({"shop/jobs.py": job}, "TIME_ZONE = 'Europe/Moscow'", in_file)
-    assert ["set timezone to Europe/Moscow" in warning for warning in warnings(report)] == [True, True]
+    assert ["set timezone to Europe/Moscow" in problem["message"] for problem in report["problems"]] == [
+        True
+    ] * 2
+    job, in_file = job.replace("*')", "*', timezone='UTC')"), in_file.replace("*'", "*', timezone: UTC")
+    report = check({"shop/jobs.py": job}, "TIME_ZONE = 'Europe/Moscow'", in_file)
     assert {schedule["next_times"][0] % 86_400 / 3600 for schedule in report["schedules"].values()} == {9.5}

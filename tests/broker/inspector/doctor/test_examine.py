@@ -567,7 +567,7 @@ def test_running_daemons_whose_schedules_differ_only_in_their_arguments_are_name
     differing = run_on("d", "nightly", 4)
     (found,) = told()
     assert not found.is_error
-    assert "nightly would enqueue 2 tasks" in found.problem
+    assert "nightly has different arguments in 2 running daemons" in found.problem
     assert "(b:c.yaml, d:c.yaml)" in found.problem
     bench.run(release_schedules(bench.namespace, "d", "q", [differing.id], forget=False))
     assert told() == []
