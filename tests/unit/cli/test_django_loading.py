@@ -269,13 +269,16 @@ def test_an_error_of_settings_from_the_environment_names_them(check, monkeypatch
     assert problem["message"].startswith("setting up mysite.web from $DJANGO_SETTINGS_MODULE raised")
 
 
-def test_a_cron_without_a_zone_is_refused_and_keeps_its_times_with_utc(check):
+def test_a_cron_without_a_zone_is_refused(check):
     job = "from chronosd import handler\n@handler('job', cron='30 9 * * *')\ndef job(): ..."
     in_file = "schedules: {daily: {kind: ordinary, cron: '30 9 * * *'}}"
     report = check({"shop/jobs.py": job}, "TIME_ZONE = 'Europe/Moscow'", in_file)
-    assert ["set timezone to Europe/Moscow" in problem["message"] for problem in report["problems"]] == [
-        True
-    ] * 2
-    job, in_file = job.replace("*')", "*', timezone='UTC')"), in_file.replace("*'", "*', timezone: UTC")
+    messages = [problem["message"] for problem in report["problems"]]
+    assert ["set timezone to Europe/Moscow or UTC" in message for message in messages] == [True, True]
+
+
+def test_a_cron_keeps_its_times_with_the_zone_utc(check):
+    job = "from chronosd import handler\n@handler('job', cron='30 9 * * *', timezone='UTC')\ndef job(): ..."
+    in_file = "schedules: {daily: {kind: ordinary, cron: '30 9 * * *', timezone: UTC}}"
     report = check({"shop/jobs.py": job}, "TIME_ZONE = 'Europe/Moscow'", in_file)
     assert {schedule["next_times"][0] % 86_400 / 3600 for schedule in report["schedules"].values()} == {9.5}
