@@ -122,7 +122,7 @@ CHANGES = (
         " `$CHRONOSD_REDIS_URL` is ignored"
     ),
     Change("have an unknown option in the Redis URL, or an empty variable in `redis` or `namespace`"),
-    Change("pass `pause_key` a Unix time, or `limit_key` or `--rate` a rate such as `1.000/h`"),
+    Change("pass `pause_key` a Unix time, or `--rate` a rate such as `1.000/h`"),
     Change(
         "read arguments or results from the output of `task ls`, `task show` or the history, or search or"
         " purge by a secret"
@@ -149,5 +149,6 @@ CHANGES = (
         "run `embedded://` through a link `current`, in a directory that is world-writable, o"
         "r that the daemon cannot write"
     ),
+    Change("rely on `max_retry=0` to archive a task that a kill cuts off during a stop"),
     Change("go back with `celery`"),
 )

@@ -59,9 +59,10 @@ def test_a_stored_sleep_for_a_unix_time_still_ends():
     assert run(sleeps, steps={"reset": None}).result == b'"awake"'
 
 
-def test_a_rate_with_a_thousands_separator_is_rejected(client):
-    with pytest.raises(InvalidTask, match=r"1\.000/h is read as 1/h; write 1000/h or 1/h"):
-        client.limit_key("q", "acme", rate_limit="1.000/h")
+def test_a_computed_rate_that_looks_like_thousands_is_applied_with_a_warning(client, caplog):
+    assert client.limit_key("q", "acme", rate_limit=f"{round(100 / 60, 3)}/s")
+    (warning,) = caplog.messages
+    assert "write 1667/s or 1.6670/s" in warning
 
 
 def test_unambiguous_values_get_no_warning(client, caplog):

@@ -151,7 +151,9 @@ def test_a_duplicate_in_an_outbox_is_deleted_and_not_left_to_an_operator(bench, 
     with closing(Relay(client, lambda: sqlite3.connect(path), after_s=-1)) as relay:
         passed = relay.run_once()
     assert (passed.deleted, passed.refused) == (2, 0)
-    assert passed.duplicates == ("task id 'a' is in use in queue 'q' by a stored task",)
+    assert passed.duplicates == (
+        "task id 'a' is in use in queue 'q' by a stored task, or one within its retention",
+    )
     assert (bench.look().waiting, bench.look().places("a")) == (["b"], [State.COMPLETED])
 
 

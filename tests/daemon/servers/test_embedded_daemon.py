@@ -194,3 +194,17 @@ def test_the_start_waits_beyond_its_timeout_for_a_slow_server(
 def test_the_start_gives_up_on_a_server_that_hangs(daemon: MakeDaemon, url: str, tmp_path: Path) -> None:
     one = daemon(redis_url=url, workers=1, env=server_that_waits(tmp_path), startup_timeout="200ms")
     assert one.start(wait=False).wait() == 3
+
+
+def test_slow_writes_are_no_outage_and_the_log_names_the_remedy(daemon: MakeDaemon, url: str, state: Path):
+    schedules = {"s": {"kind": "count", "every": "1s"}}
+    one = daemon(redis_url=url, workers=1, schedules=schedules).start()
+    with connect(resolve(url, state)) as redis:
+
+        def is_warned():
+            redis.client_pause(2200)
+            redis.ping()
+            return "?fsync=everysec" in one.log_text()
+
+        wait_until(is_warned)
+    assert not one.log_records("redis unavailable")

@@ -61,4 +61,6 @@ def test_only_a_whole_queue_may_start_less_than_one_task_a_day():
 @pytest.mark.parametrize("limit", ["{%s}", "{per_key: {%s}}", "{per_kind: {k: {%s}}}"])
 def test_a_point_that_may_separate_thousands_is_an_error(limit: str) -> None:
     (problem,) = problems(QUEUE % (limit % "rate_limit: 2.500 per hour"))
-    assert problem.endswith("rate_limit: 2.500 per hour is read as 2.5/h; write 2500/h or 2.5/h")
+    assert problem.endswith(
+        "rate_limit: the point in 2.500 per hour may separate thousands; write 2500/h or 2.5/h"
+    )

@@ -122,9 +122,9 @@ def test_a_client_logs_such_a_warning_once(caplog: pytest.LogCaptureFixture) -> 
 @pytest.mark.parametrize(
     ("url", "remedy"),
     [
-        ("redis://h?database=3", "'database'; remove it, or write db"),
-        ("rediss://h?ssl_ca_cert=/a", "or write ssl_ca_certs"),
-        ("redis+sentinel://h/m?sentinel_pass=hunter2", "or write sentinel_password"),
+        ("redis://h?database=3", "'database'; remove it, or did you mean db"),
+        ("rediss://h?ssl_ca_cert=/a", "or did you mean ssl_ca_certs"),
+        ("redis+sentinel://h/m?sentinel_pass=hunter2", "or did you mean sentinel_password"),
         ("redis://h?port=6380", "'port'; remove it"),
         ("unix:///run/r.sock?colour=red", "'colour'; remove it"),
     ],

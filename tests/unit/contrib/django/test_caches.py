@@ -84,3 +84,15 @@ def test_inline_tests_run_although_the_cache_has_the_default_url(tmp_path):
     (tmp_path / "chronos.yaml").write_text("queues: [q]\ndjango: settings\nhandlers: {k: 'builtins:repr'}")
     source = "import chronosd.testing as t; t.RecordingClient.from_config('chronos.yaml', inline=True)"
     subprocess.run([sys.executable, "-c", source], cwd=tmp_path, check=True, timeout=LONG_S)
+
+
+@pytest.mark.integration
+def test_a_worker_is_refused_in_a_project_without_the_app(tmp_path):
+    url = f"unix://{tmp_path}/no-server.sock"
+    source = f"""if True:
+        import django.conf, chronosd
+        django.conf.settings.configure(CACHES=dict(default=dict(BACKEND={REDIS!r}, LOCATION={url!r})))
+        with chronosd.Worker(handlers=dict(k="builtins:repr"), redis={url!r}, startup_timeout=1): pass
+    """
+    ended = subprocess.run([sys.executable, "-c", source], capture_output=True, text=True, timeout=LONG_S)
+    assert "allow_shared_cache" in ended.stderr
