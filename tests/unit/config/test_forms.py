@@ -181,7 +181,7 @@ def test_the_mistakes_in_a_sentinel_url_are_told(rest: str, error: str) -> None:
 
 def test_connections_are_told_where_the_password_of_the_sentinels_is() -> None:
     keys = "url: 'redis+sentinel://h/m{query}', sentinel_password_file: 'a b'"
-    for query, end in (("", "?"), ("?x=1", "?x=1&")):
+    for query, end in (("", "?"), ("?db=1", "?db=1&")):
         redis = read(MINIMAL + f"redis: {{{keys.format(query=query)}}}\n").redis
         assert redis.full_url == f"redis+sentinel://h/m{end}sentinel_password_file=/etc/chronosd/a%20b"
     assert read(MINIMAL + "redis: {sentinel_password_file: x}\n").redis.full_url == "redis://127.0.0.1:6379/0"

@@ -111,7 +111,7 @@ FLAGS = [
     "--autoscale=4,2 -c 9 --max-tasks-per-child 0 --max-memory-per-child 0",
     "--autoscale ' 3' -X reports -l Info",
     "-c 0 -P prefork -l critical --max-tasks-per-child 010",
-    "-c 2 -c5 -Q reports -Q mail,other -B --max-memory-per-child=1_000",
+    "-c 2 -c5 -Q reports -Q mail,other -B --max-memory-per-child=100_000",
     "-c +4 -P threads -Q mail,reports,mail -X mail --max-tasks-per-child 5",
     "-Bc4 -Psolo -Q paper",
     "-P processes -c 00",
@@ -171,7 +171,7 @@ def test_a_flag_means_what_it_means_to_celery(app, flags):
 @pytest.mark.parametrize(
     "variables",
     [
-        {"AUTOSCALE": "2,6", "QUEUES": "reports", "LOGLEVEL": "debug", "MAX_MEMORY_PER_CHILD": "900"},
+        {"AUTOSCALE": "2,6", "QUEUES": "reports", "LOGLEVEL": "debug", "MAX_MEMORY_PER_CHILD": "90000"},
         {"CONCURRENCY": "5", "POOL": "threads", "EXCLUDE_QUEUES": "reports"},
         {"CONCURRENCY": "0", "MAX_TASKS_PER_CHILD": "2", "QUEUES": ""},
     ],
