@@ -157,8 +157,12 @@ def _commands(command, path):
 
 
 def _long_name(option):
-    """Returns an option's first long name. Its other long names are former names."""
-    return next(name for name in option.opts if name.startswith("--"))
+    """Returns an option's first long name, or its negation if the option is normally on.
+
+    Its other long names are former names.
+    """
+    is_on = option.secondary_opts and (option.default is True or callable(option.default))
+    return next(name for name in (option.secondary_opts if is_on else option.opts) if name.startswith("--"))
 
 
 def _variables(sources):
