@@ -1,0 +1,14 @@
+-- Part of other scripts. Recognises the unfinished tasks whose deletion would leave work half done.
+
+local function has_step_field(key)
+  for _, field in ipairs(redis.call('HKEYS', key)) do
+    if string.sub(field, 1, 5) == 'step:' then return true end
+  end
+  return false
+end
+
+-- Whether a task belongs to a child of Task.run (see is_in_child in workflows/decisions.py), or has stored steps.
+local function is_under_way(key, id)
+  if string.sub(id, 37, 37) == ':' and string.find(id, '^%x+%-%x+%-8%x+%-[9b]%x+%-%x+:') then return true end
+  return redis.call('HEXISTS', key, 'steps') == 1 and has_step_field(key) -- a progress report sets `steps` too
+end
