@@ -6,8 +6,7 @@
 local prefix, state, found = ARGV[1], ARGV[2], {}
 for i = 3, #ARGV do
   local id = ARGV[i]
-  if redis.pcall('HGET', prefix .. id, 'state') == state and is_under_way(prefix .. id, id) then
-    found[#found + 1] = id
-  end
+  local task = redis.pcall('HMGET', prefix .. id, 'state', 'steps')
+  if task[1] == state and is_under_way(prefix .. id, id, task[2]) then found[#found + 1] = id end
 end
 return found

@@ -8,7 +8,8 @@ local function has_step_field(key)
 end
 
 -- Whether a task belongs to a child of Task.run (see is_in_child in workflows/decisions.py), or has stored steps.
-local function is_under_way(key, id)
+-- `steps` is the task's hash field of that name.
+local function is_under_way(key, id, steps)
   if string.sub(id, 37, 37) == ':' and string.find(id, '^%x+%-%x+%-8%x+%-[9b]%x+%-%x+:') then return true end
-  return redis.call('HEXISTS', key, 'steps') == 1 and has_step_field(key) -- a progress report sets `steps` too
+  return steps and has_step_field(key) -- a progress report sets `steps` too
 end
