@@ -43,7 +43,7 @@ def test_a_record_has_celerys_id_outcome_result_and_retries(project, client, ins
         ("shop.add", "succeeded", 1, "101"),
         ("shop.echo", "expired", 1, ""),
         ("shop.echo", "succeeded", 1, ""),
-        ("shop.echo", "succeeded", 1, "'redis://app:***@db'"),
+        ("shop.echo", "succeeded", 1, "'redis://app:***masked***@db'"),
         ("shop.expected_failure", "failed", 1, "ValueError: expected"),
         ("shop.flaky", "succeeded", 3, "2"),
         ("shop.ignored", "ignored", 1, "celery.exceptions.Ignore"),
@@ -198,9 +198,9 @@ def test_secrets_are_masked_by_keyword_and_by_position_but_reach_the_task(projec
     later = one.script("""
         log_in.delay("ada", "hunter2", token="hunter2")
         log_in.delay("ada", "hunter2", "long " * 300, token="hunter2")
-        found = log_in.apply_async(("ada", "hunter2"), {"token": "hunter2"}, countdown=600).id
+        found = log_in.apply_async(("ada" + chr(92), "hunter2"), {"token": "hunter2"}, countdown=600).id
     """)
-    assert endings(inspector, 2) == [("shop.log_in", "succeeded", 2, "{'token': '***'}")] * 2
+    assert endings(inspector, 2) == [("shop.log_in", "succeeded", 2, "{'token': '***masked***'}")] * 2
     assert "hunter2" not in str(redis.xrange(ns.queue("celery").ended))
     shown = one.run_command("task", "show", later, "--json", "-c", str(one.config_path)).stdout
-    assert ("('ada', '***')" in shown, "hunter2" in shown) == (True, False)
+    assert ("', '***masked***')" in shown, "hunter2" in shown) == (True, False)

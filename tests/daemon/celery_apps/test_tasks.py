@@ -564,7 +564,7 @@ def test_hidden_arguments_stay_hidden_in_retries_and_in_the_log(project, inspect
     """)
     wait_until(lambda: inspector.queue_stats("celery").archived == 2)
     assert {task.kind: task.args for task in inspector.list_tasks("celery", "archived").tasks} == {
-        "shop.logs_in": {"arg_masks": [0, 1], "args": "(***)", "kwargs": "{***}"},
+        "shop.logs_in": {"args": "(***)", "kwargs": "{***}"},
         "shop.pages": {"args": "(2,)", "kwargs": "{}"},
     }
     assert one.stop() == 0

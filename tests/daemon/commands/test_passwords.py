@@ -179,6 +179,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import httpx
 from chronosd import handler
+from pydantic import TypeAdapter
 
 class Chat(BaseHTTPRequestHandler):
     def do_GET(self):
@@ -196,6 +197,10 @@ def get(path):
 def post(hook: int):
     get(f"/hooks/hunter{hook}")
 
+@handler("validate")
+def validate(number: int):
+    TypeAdapter(int).validate_python({"password": f"hunter{number}"})
+
 @handler("fetch", retry={"base": "1ms"}, retry_on=httpx.HTTPStatusError)
 def fetch(api_key: str, max_tokens: int):
     assert api_key.startswith("hunter")
@@ -206,22 +211,25 @@ def fetch(api_key: str, max_tokens: int):
 def test_the_secrets_of_requests_reach_neither_the_log_nor_errors_nor_the_history(
     daemon, client, inspector, redis, ns
 ) -> None:
-    config = {"handlers": ["handlers"], "history": {"keep": "1d"}, "log": {"level": "info"}}
+    config = {"handlers": ["handlers"], "history": {"keep": "1d"}, "log": {"root_level": "info"}}
     one = daemon(handlers=HTTP_HANDLERS, config=config).start()
     client.enqueue("post", {"hook": 2})
     task = client.enqueue("fetch", {"api_key": "hunter2", "max_tokens": 5}, max_retry=1)
-    wait_until(lambda: len(inspector.ended_tasks().tasks) == 2, what="both records")
+    client.enqueue("validate", {"number": 2}, max_retry=0, task_id="invalid")
+    wait_until(lambda: len(inspector.ended_tasks().tasks) == 3, what="all records")
     assert one.stop() == 0
     posted, fetched = (inspector.ended_tasks(kind=kind).tasks[0] for kind in ("post", "fetch"))
     assert (posted.outcome, fetched.attempt) == ("succeeded", 2)
-    assert fetched.args == '{"api_key":"***","max_tokens":5}'
+    assert fetched.args == '{"api_key":"***masked***","max_tokens":5}'
     assert "/v1?api_key=***" in fetched.error
     queue = ns.queue("default")
-    assert "hunter2" not in f"{one.log_text()}{redis.hgetall(queue.task(task.id))}{redis.xrange(queue.ended)}"
+    stored = [redis.hgetall(queue.task(task_id)) for task_id in (task.id, "invalid")]
+    assert "hunter2" not in f"{one.log_text()}{stored}{redis.xrange(queue.ended)}"
+    assert "input_value={'password': '***'}" in one.log_text()
 
 
-def test_root_level_brings_back_the_lines_of_httpx(daemon, client) -> None:
-    config = {"handlers": ["handlers"], "log": {"level": "info", "root_level": "info"}}
+def test_the_level_debug_brings_back_the_lines_of_httpx(daemon, client) -> None:
+    config = {"handlers": ["handlers"], "log": {"level": "info", "root_level": "debug"}}
     one = daemon(handlers=HTTP_HANDLERS, config=config).start()
     client.enqueue("post", {"hook": 2})
     wait_until(lambda: "HTTP Request: GET" in one.log_text(), what="httpx's line")

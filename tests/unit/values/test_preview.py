@@ -35,7 +35,7 @@ def test_plain_values_are_shown_and_other_objects_only_named():
 def test_passwords_in_urls_are_masked(before):
     value = {"dsn": f"{before} postgres://app:hunter2{'x' * 200}@db", "at": "https://a.org", "to": "z@a.org"}
     for shown in (of_value(value), of_json(encode_json(value, "args"))):
-        assert shown.endswith('postgres://app:***@db","at":"https://a.org","to":"z@a.org"}')
+        assert shown.endswith('postgres://app:***masked***@db","at":"https://a.org","to":"z@a.org"}')
 
 
 def test_a_long_argument_in_a_librarys_repr_does_not_hide_the_next():

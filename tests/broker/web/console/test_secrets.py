@@ -15,14 +15,15 @@ from tests.support.interfaces.views import page
 from tests.support.queues.ends import archive, retain, retry_later
 
 ARGS = {"dsn": "pg://app:hunter2@db", "max_tokens": 5, "password": "hunter2"}
-SHOWN = '{"dsn":"pg://app:***@db","max_tokens":5,"password":"***"}'
+SHOWN = '{"dsn":"pg://app:***masked***@db","max_tokens":5,"password":"***masked***"}'
 
 
 @pytest.fixture
 def say(bench_url, namespace, capsys):
     def run(line, *words, code=0):
         assert main([*line.split(), *words, "--redis", bench_url, "--namespace", namespace]) == code
-        return "".join(capsys.readouterr())
+        out, run.err = capsys.readouterr()
+        return out if code == 0 else run.err
 
     return run
 
@@ -114,3 +115,22 @@ def test_the_page_of_a_kind_shows_no_secret_of_its_declaration(bench, read):
 def test_enqueue_refuses_the_masked_output_of_a_listing(say, inspector):
     assert "task show ID --reveal" in say("enqueue send", SHOWN, code=2)
     assert inspector.queue_names() == ()
+
+
+def test_json_with_a_mask_has_a_note_that_names_reveal(say, client):
+    client.enqueue("send", ARGS, queue="q", task_id="secret")
+    client.enqueue("send", {"to": "ada"}, queue="open", task_id="plain")
+    for line, has_note in {
+        "ls q": True,
+        "show secret": True,
+        "ls q --reveal": False,
+        "ls open": False,
+        "show plain": False,
+    }.items():
+        say(f"task {line} --json")
+        assert ("--reveal" in say.err) == has_note, line
+
+
+@pytest.mark.parametrize("option", ["--key", "--search", "--outcome", "--since", "--until"])
+def test_a_listing_takes_one_value_of_each_filter(say, option):
+    assert "takes only one value" in say("task ls --history", option, "1h", option, "2h", code=2)

@@ -72,7 +72,7 @@ def test_a_replay_gets_an_equal_error(func, attributes, caplog):
 
 
 def test_a_replayed_error_is_not_masked():
-    url = "https://app:hunter2@h/?api_key=hunter2"
+    url = "https://app:hunter2@h/?api_key=hunter2 {'password': 'hunter2'}"
     assert seen_in_attempts(raising(ValueError(url)), str) == ([url, url], 1)
 
 
