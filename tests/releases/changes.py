@@ -134,7 +134,10 @@ CHANGES = (
     ),
     Change("rerun cancelled or expired tasks with `run-all`"),
     Change("pass `since` or `until` to a bulk action for other tasks than dead letters"),
-    Change("delete waiting tasks with `purge`, or count them with `count_tasks`"),
+    Change(
+        "delete waiting tasks, children or tasks with stored steps with `purge`, or count them with"
+        " `count_tasks`"
+    ),
     Change(
         "repeat a selecting option such as `--kind`, or pass an empty one, also as a filter of a bulk action"
     ),

@@ -263,7 +263,7 @@ def test_under_retry_sleeping_tasks_are_deleted_apart_and_later_failures_are_lef
     log_in(page, shop, "queues/retry?state=retry")
     assert page.get_by_role("cell", name="Waits for sleep 'trial'").count() == 2
     press(page, "Delete all…")
-    page.get_by_text("Waiting tasks are kept.").wait_for()
+    page.get_by_text("2 tasks are under way").wait_for()
     inspector.run_task(later.id, "retry")
     has(inspector, "retry", retry=6)
     press(page, "Delete 3 tasks")

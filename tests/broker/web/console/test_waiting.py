@@ -274,6 +274,20 @@ def test_a_terminal_is_warned_that_the_task_has_rejected_the_value(rejecting, sa
     assert ("has rejected the value, and goes on waiting" in printed, "sent" in printed) == (True, False)
 
 
+def test_deleting_all_pending_tasks_keeps_a_child(flow, bench_url, namespace, tmp_path):
+    child = f"{new_workflow_id(is_child=True)}:0"
+    for task_id in ("plain", child):
+        flow.client.enqueue("k", task_id=task_id)
+    operator = operator_at(bench_url, namespace, tmp_path)
+    question = operator.post("/do", button(operator.get("/queues/default?state=pending"), "delete-all"))
+    assert "Delete 1 task?" in question.text
+    assert "1 task is under way" in question.text
+    operator.post("/do", confirmation(question))
+    queue = flow.queue("default")
+    wait_until(lambda: "queue purge" in operator.get("/actions").text)
+    assert [flow.redis.exists(queue.task(task_id)) for task_id in ("plain", child)] == [0, 1]
+
+
 def signal_form(operator, task_id):
     question = operator.post("/do", button(operator.get(f"/tasks/default/{task_id}"), "signal"))
     return dict(confirmation(question))
