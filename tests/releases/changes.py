@@ -122,7 +122,7 @@ CHANGES = (
         " `$CHRONOSD_REDIS_URL` is ignored"
     ),
     Change("have an unknown option in the Redis URL, or an empty variable in `redis` or `namespace`"),
-    Change("pass `pause_key` a Unix time, or `limit_key` or `--rate` a rate such as `1.000/h`"),
+    Change("pass `pause_key` a Unix time, or `--rate` a rate such as `1.000/h`"),
     Change(
         "read arguments or results from the output of `task ls`, `task show` or the history, or search or"
         " purge by a secret"
@@ -134,7 +134,10 @@ CHANGES = (
     ),
     Change("rerun cancelled or expired tasks with `run-all`"),
     Change("pass `since` or `until` to a bulk action for other tasks than dead letters"),
-    Change("delete waiting tasks with `purge`, or count them with `count_tasks`"),
+    Change(
+        "delete waiting tasks, children or tasks with stored steps with `purge`, or count them with"
+        " `count_tasks`"
+    ),
     Change(
         "repeat a selecting option such as `--kind`, or pass an empty one, also as a filter of a bulk action"
     ),
@@ -146,9 +149,10 @@ CHANGES = (
     Change("run `doctor` in a script"),
     Change("get the warning of `chronosd enqueue` that the running handler rejects the arguments"),
     Change(
-        "run `embedded://` through a link `current`, in a directory that is world-writable, o"
-        "r that the daemon cannot write"
+        "run `embedded://` through a link `current`, in a directory that is world-writable,"
+        " or that the daemon cannot write"
     ),
+    Change("rely on `max_retry=0` to archive a task that a kill cuts off during a stop"),
     Change("read `schedule ls` in a script"),
     Change("have a schedule without `misfire`"),
     Change("have a cron schedule in an hour that daylight saving skips or repeats"),
