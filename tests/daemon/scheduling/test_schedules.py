@@ -251,8 +251,10 @@ ONCE = """
 """
 
 
-@pytest.mark.parametrize("server_name", ["server", "cluster"])
-def test_two_daemons_enqueue_each_occurrence_once_through_edits_and_a_kill(daemon, request, server_name):
+@pytest.mark.parametrize("server_name", ["proxy", "cluster"])
+def test_two_daemons_enqueue_each_occurrence_once_through_edits_an_outage_and_a_kill(
+    daemon, request, server_name
+):
     def config(**edit):
         schedule = every(start="2027-01-01 00:00", retention="1h", **edit)
         return {"handlers": HANDLERS, "queues": ["default", "other"], "schedules": {"s": schedule}}
@@ -268,6 +270,11 @@ def test_two_daemons_enqueue_each_occurrence_once_through_edits_and_a_kill(daemo
             let_one_fire()
             one.write_config(config(**edit))
             one.ask("reload", wait=True)
+    if server_name == "proxy":
+        request.getfixturevalue("proxy").mode = "refuse"
+        wait_until(lambda: all(one.log_records("redis unavailable") for one in (first, second)))
+        request.getfixturevalue("proxy").mode = "pass"
+        let_one_fire()
     first.kill()
     let_one_fire()
     with Inspector(url, namespace=first.namespace, timeout=LONG_S) as inspector:
@@ -275,11 +282,12 @@ def test_two_daemons_enqueue_each_occurrence_once_through_edits_and_a_kill(daemo
         ids = [
             task.id
             for queue in ("default", "other")
-            for state in (State.PENDING, State.ACTIVE, State.COMPLETED)
+            for state in State
             for task in list_tasks(inspector, queue, state)
         ]
     seconds = sorted(int(task_id.rpartition(":")[2]) for task_id in ids)
     assert seconds == list(range(seconds[0], seconds[-1] + 1))
+    assert ticks(first) | ticks(second) <= set(seconds)
 
 
 def test_a_skipped_occurrence_is_a_finding_and_a_stored_schedule_s_task_has_its_zone(daemon, client, redis):

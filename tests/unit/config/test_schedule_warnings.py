@@ -1,16 +1,20 @@
 """Schedules that are valid, but do not do what their author expects."""
 
+import asyncio
 import re
 import sys
 from types import SimpleNamespace
 
 import pytest
+from starlette.applications import Starlette
+from starlette.routing import Route
 
 from chronosd.config.load import load as load_config
 from chronosd.config.schedule_times import time_problem, time_warnings
 from chronosd.config.schema import ScheduleConfig
 from chronosd.errors import ConfigError, InvalidTask
 from chronosd.handlers.loading.load import load
+from chronosd.testing import run
 from tests.support.apps.application import own_application as own_application
 from tests.support.apps.application import write_files
 
@@ -52,6 +56,8 @@ APPLICATION = """
         ("0 9 L * 1-5", "UTC", "both day fields are restricted"),
         ("0 10 1-7 * 1", "UTC", 'write "0 10 * * 1#1" for the first'),
         ("*/90 * * * *", "UTC", "write `every: 90min`"),
+        ("*/90 9-17 * * *", "UTC", "list the times"),
+        ("0 0-23 * * *", "Europe/Moscow", None),
         ("0 */48 * * *", "UTC", "write `every: 48h`"),
         ("0 0 * * 0-6/14", "UTC", "write `every: 14d`"),
         ("*/60 */24 * * *", "UTC", None),
@@ -77,14 +83,36 @@ def test_only_times_that_may_surprise_are_refused_or_get_a_warning(monkeypatch, 
     assert all(warning in text for text in found)
 
 
-def test_a_declaration_in_a_view_is_refused(tmp_path, own_application):
+@pytest.fixture
+def digests(tmp_path, own_application):
     file = "{queues: default, handlers: digests, setup: 'digests:setup'}"
     write_files(tmp_path, {"digests.py": APPLICATION, "chronos.yaml": file})
     assert len(load(load_config(tmp_path / "chronos.yaml")).schedules) == 2
-    sys.modules["digests"].factory()
-    with pytest.raises(InvalidTask, match=r"not called during an import.*client\.schedule\("):
-        sys.modules["digests"].subscribe(3)
-    assert len(sys.modules["digests"].digest.declaration.schedules) == 2
+    return sys.modules["digests"]
+
+
+def test_a_declaration_in_a_factory_or_script_gets_one_warning(digests, caplog):
+    digests.factory()
+    assert caplog.messages == []
+    for user in (3, 4):
+        digests.subscribe(user)
+    (warning,) = caplog.messages
+    assert "digests.py:8 " in warning
+
+
+def test_a_declaration_in_a_task_is_refused(digests):
+    assert "no effect in a view or a task" in run(lambda task: digests.subscribe(3)).error
+    assert len(digests.digest.declaration.schedules) == 2
+
+
+def test_a_declaration_in_a_view_is_refused(digests):
+    async def view(request):
+        digests.subscribe(3)
+
+    app = Starlette(routes=[Route("/", view)])
+    request = {"type": "http", "method": "GET", "path": "/", "headers": []}
+    with pytest.raises(InvalidTask, match=r"in a view.*client\.schedule\("):
+        asyncio.run(app(request, asyncio.Queue().get, asyncio.Queue().put))
 
 
 def test_a_web_server_can_import_times_that_a_daemon_refuses(tmp_path, own_application, monkeypatch):
@@ -103,3 +131,11 @@ def test_arguments_in_the_file_that_do_not_fit_are_refused(tmp_path, own_applica
     write_files(tmp_path, {"digests.py": APPLICATION, "chronos.yaml": file})
     with pytest.raises(ConfigError, match=r"schedules\.s\.args: .*user"):
         load(load_config(tmp_path / "chronos.yaml"))
+
+
+def test_arguments_that_may_fit_later_do_not_stop_the_workers(tmp_path, own_application):
+    source = "import chronosd, pydantic\n@chronosd.handler('k')\ndef read(path: pydantic.FilePath): ..."
+    file = "{queues: default, handlers: reader, schedules: {s: {kind: k, every: 1d, args: {path: in.csv}}}}"
+    write_files(tmp_path, {"reader.py": source, "chronos.yaml": file})
+    (warning,) = load(load_config(tmp_path / "chronos.yaml")).warnings
+    assert "schedules.s.args: " in warning

@@ -108,6 +108,7 @@ def refuses(app, text, django_zone=None, **keys):
     settings = SimpleNamespace(configured=django_zone is not None, TIME_ZONE=django_zone)
     with pytest.MonkeyPatch.context() as patch:  # real settings can be configured only once in a process
         patch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
+        patch.setattr("chronosd.framework.of_project", lambda: None)
         try:
             app.define(**keys)
         except ChronosError as error:

@@ -90,6 +90,7 @@ def test_two_versions_fire_one_task(site, edit, is_new_first):
     for version in versions[:: -1 if is_new_first else 1]:
         site.daemon(version)
     assert site.tasks == [versions[is_new_first].task_id(site.at)]
+    assert [info.last_fired for info in site.inspector.schedules()].count(site.at) == 1
 
 
 def test_a_daemon_that_does_not_know_the_new_version_is_held_back_too(site):
@@ -134,6 +135,23 @@ def test_a_reload_with_an_edit_neither_loses_nor_repeats_the_occurrence_that_is_
     scheduler.tune([new], QUEUES)
     site.run(scheduler)
     assert site.tasks == [(old if has_fired else new).task_id(site.at)]
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_a_restart_with_an_edit_makes_up_for_the_occurrence_that_it_has_missed(site, edit):
+    site.register(site.schedule())
+    new = site.schedule(**EDITS[edit](site.spec))
+    site.daemon(new)
+    assert site.tasks == [new.task_id(site.at)]
+
+
+def test_a_start_with_an_edit_after_a_long_outage_fires_one_task(site):
+    site.register(site.schedule("* * * * *"))
+    scheduler = Scheduler(site.namespace, "host", "host", [site.schedule("@every 10m")], queues=QUEUES)
+    scheduler.hold()
+    site.run(scheduler).release()
+    site.run(scheduler)
+    assert len(site.tasks) == 1
 
 
 def test_an_edit_of_the_times_fires_no_time_that_has_passed(site):

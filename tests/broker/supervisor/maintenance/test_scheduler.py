@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Literal
 
@@ -79,13 +80,15 @@ def test_no_trigger_is_missed_while_the_scheduler_waits_for_a_slow_import(bench:
 
 def pass_at(bench: Bench, one: Scheduler, server_time: int) -> None:
     """One pass whose replies show an earlier time of the server's clock."""
-    steps = one.run_once()
-    replies = [
-        replace(reply, now_ms=server_time * 1000) if isinstance(reply, LeasedSchedules | Fired) else reply
-        for reply in bench.runner.run_many(next(steps))
-    ]
-    with pytest.raises(StopIteration):
-        steps.send(replies)
+    steps, replies = one.run_once(), None
+    with suppress(StopIteration):
+        while True:
+            replies = [
+                replace(reply, now_ms=server_time * 1000)
+                if isinstance(reply, LeasedSchedules | Fired)
+                else reply
+                for reply in bench.runner.run_many(steps.send(replies))
+            ]
 
 
 @pytest.mark.parametrize("misfire", ["skip", "fire_once"])
@@ -311,7 +314,8 @@ def test_a_hundred_schedules_due_at_once_are_a_few_round_trips(bench: Bench) -> 
     for one in many:
         bench.redis.set(keys(bench, one).last, server_now(bench) - 60)
     mine = scheduler(bench, *many)
-    batches = 0
+    once(bench, mine)  # the first pass also looks for other versions
+    batches = 1
     while len(fired(bench)) < 120:
         steps = mine.run_once()
         commands: list[Command[Any]] = next(steps)

@@ -177,7 +177,9 @@ def test_a_user_without_info_deletes_nothing_and_is_warned_only_with_a_limit(fre
 
 def test_unchanged_queues_cost_no_command_unless_the_alert_fires(fresh_bench):
     bench, changed_at = fresh_bench, 0.0
-    rig = Rig(bench.runner, [bench.queue], max_completed=0, is_unchanged=lambda name, since: changed_at < since)
+    rig = Rig(
+        bench.runner, [bench.queue], max_completed=0, is_unchanged=lambda name, since: changed_at < since
+    )
 
     def readings(*waits_s):
         bench.redis.config_resetstat()

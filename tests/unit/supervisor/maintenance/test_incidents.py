@@ -31,7 +31,7 @@ class Host:
 def codes(*hosts):
     daemons = [getattr(host, "daemon", host) for host in hosts]
     findings = [*check_hosts(daemons, 0), *check_incidents(daemons)]
-    return [finding.code for finding in findings if not finding.is_error]
+    return [finding.code for finding in findings if finding.is_error == (finding.code == "data-lost")]
 
 
 @pytest.mark.parametrize(
