@@ -162,7 +162,9 @@ def test_a_schedule_that_is_run_twice_in_a_second_is_run_once(bench: Bench, conf
         steps = enqueue_now(bench.namespace, schedule)
         next(steps)
         try:
-            steps.send(bench.runner.run_many(steps.send([now])))
+            commands = steps.send([now])
+            while True:
+                commands = steps.send(bench.runner.run_many(commands))
         except StopIteration as end:
             return end.value
 

@@ -55,7 +55,9 @@ def test_one_daemon_leads_and_another_continues_after_its_stop(hosts_with, prelo
         assert not list(leader.directory.glob("celerybeat*"))
 
 
-@pytest.mark.parametrize(("keys", "is_said"), [("celery: shop:app", True), ("handlers: [shop]", False)])
+@pytest.mark.parametrize(
+    ("keys", "is_said"), [("celery: shop:app\nbeat: true", True), ("celery: shop:app", False)]
+)
 def test_the_page_schedules_says_that_no_leader_lists_the_entries(
     tmp_path, redis_url, namespace, keys, is_said
 ):

@@ -117,7 +117,7 @@ def test_a_restart_with_a_slow_import_loses_and_repeats_nothing(daemon, redis, l
 
 def test_no_form_of_schedule_misses_an_occurrence_while_the_own_process_imports(daemon, client, redis):
     in_file = {"file": {"kind": "job", "every": "1s", "args": {"day": "2026-01-01"}}}
-    in_file["doubtful"] = {"kind": "job", "cron": "0 9 1-7 * tue", "queue": "other"}
+    in_file["doubtful"] = {"kind": "job", "cron": "0 9 */3 * *", "queue": "other"}
     one = daemon(config=CONFIG | {"schedules": in_file}, handlers=HANDLERS + OFTEN, args=["--in-process"])
     (slow := one.directory / "slow import").touch()
     one.start(wait=False)

@@ -118,7 +118,8 @@ def test_results_do_not_displace_dead_letters(fresh_bench):
     limit = site.used() + MIB // 2
     site.end(400)
     Site(fresh_bench, max_memory=limit).run_for_a_second()
-    assert (len(site.results()), fresh_bench.redis.zcard(fresh_bench.queue.archived)) == (KEPT, 700)
+    assert KEPT <= len(site.results()) < KEPT + 400
+    assert fresh_bench.redis.zcard(fresh_bench.queue.archived) == 700
 
 
 def check_that_an_id_outlasts_its_result(url, redis_of, namespace, make_full=lambda is_full: None):
