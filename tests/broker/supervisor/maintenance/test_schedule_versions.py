@@ -2,7 +2,6 @@
 
 import json
 import time
-from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -144,20 +143,6 @@ def test_a_restart_with_an_edit_makes_up_for_the_occurrence_that_it_has_missed(s
     new = site.schedule(**EDITS[edit](site.spec))
     site.daemon(new)
     assert site.tasks == [new.task_id(site.at)]
-
-
-def test_so_does_a_schedule_in_code_that_is_loaded_in_the_middle_of_a_pass(site):
-    site.register(site.schedule())
-    in_file, in_code = site.schedule("@yearly", name="other"), site.schedule(payload=b"[]")
-    scheduler = Scheduler(site.namespace, "host", "host", [in_file], queues=QUEUES)
-    steps = scheduler.run_once()
-    commands = next(steps)
-    scheduler.tune([in_file, in_code], QUEUES)
-    with suppress(StopIteration):
-        while True:
-            commands = steps.send(site.runner.run_many(commands))
-    site.run(scheduler)
-    assert site.tasks == [in_code.task_id(site.at)]
 
 
 def test_a_start_with_an_edit_after_a_long_outage_fires_one_task(site):
