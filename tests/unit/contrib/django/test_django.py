@@ -32,6 +32,7 @@ def django_project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
     folder: Path = tmp_path_factory.mktemp("django")
     settings.configure(
+        TIME_ZONE="UTC",  # the settings outlast this module, and another zone refuses schedules without one
         DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": str(folder / "db")}},
         INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes"],
         LOGGING_CONFIG=None,
