@@ -18,7 +18,7 @@ from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.message import Message, decode
 from chronosd.broker.tasks.enqueue import STATES
 from chronosd.broker.tasks.read import current_start
-from chronosd.broker.tasks.steps import CANCELLED_NOTE, Progress
+from chronosd.broker.tasks.steps import CANCELLED_NOTE, OpenWait, Progress
 from chronosd.broker.tasks.workflow import group_of, is_recorded
 from chronosd.broker.workflows.record import Record
 from chronosd.client.draft import TaskInfo
@@ -75,6 +75,8 @@ class TaskStatus(Generic[T]):
     """
     cancel_requested: bool = field(default=False, compare=False)
     """Whether the task or workflow was cancelled. It may still be ACTIVE, and may even succeed."""
+    waits: tuple[OpenWait, ...] = field(default=(), compare=False)
+    """The signals, subtasks and sleeps that the task awaits; empty unless it waits, in the state RETRY."""
 
     @property
     def done(self) -> bool:
@@ -92,6 +94,10 @@ class TaskStatus(Generic[T]):
             "error": self.error,
             "started_at": self.started_at,
             "cancel_requested": self.cancel_requested,
+            "waits": [
+                {"kind": wait.kind, "name": wait.name, "signal": wait.signal or None, "until": wait.until}
+                for wait in self.waits
+            ],
         }
 
 

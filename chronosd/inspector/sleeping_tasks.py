@@ -10,11 +10,10 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from chronosd.broker.admin.facts import ListedTask, OpenWait, TaskDetails
+from chronosd.broker.admin.facts import ListedTask, TaskDetails
 from chronosd.broker.commands import Command, Operation, by_name, call, in_parts, send_all
-from chronosd.broker.keys import Field, Namespace, QueueKeys
-from chronosd.broker.message import Message, encode
-from chronosd.broker.tasks.steps import CLOCKS_S, STOPPING
+from chronosd.broker.keys import Namespace, QueueKeys
+from chronosd.broker.tasks.steps import CLOCKS_S, STOPPING, OpenWait
 from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.task import State
 from chronosd.wording import shortened
@@ -55,10 +54,7 @@ def read_sleeping_tasks(
 
 
 def _sleeping_task(listed: ListedTask, fields: Mapping[str, bytes]) -> SleepingTask:
-    # The real message may be long, and all that matters of it here is that it has no error.
-    msg = encode(Message(listed.id, listed.kind, listed.queue, b"{}"), State.RETRY)
-    scores = {State.RETRY: listed.at or 0.0}
-    task = TaskDetails.of(listed.queue, listed.id, {**fields, Field.MSG: msg}, scores, None)
+    task = TaskDetails.of_sleeping(fields, listed.at or 0.0)
     waits_for = "its next poll" if listed.is_adapted else _in_words(task)
     return SleepingTask(waits_for, waiting_since(task, fields), ends_at(task))
 

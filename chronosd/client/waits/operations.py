@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from typing import Any, TypeVar
 
 from chronosd.broker import server
-from chronosd.broker.admin.facts import OpenWait
 from chronosd.broker.admin.inspect import queue_having
 from chronosd.broker.commands import Attempts, Operation, Procedure, checked, redis_command, send
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.once import RESEND_S, resend_until_answered
 from chronosd.broker.tasks.signal_fields import SignalValue
+from chronosd.broker.tasks.steps import OpenWait
 from chronosd.broker.tasks.workflow import is_recorded
 from chronosd.broker.workflows.reader import find_record, read_record, read_result
 from chronosd.broker.workflows.record import Record
