@@ -31,8 +31,29 @@ _CAUSES = {
 }
 """The short reason that is reported for each type of exception; subclasses come first."""
 
-_INCIDENT_SERVICES = ("Jira", "Opsgenie", "Pager Duty")
-"""Apprise's names of the services in which a message opens an incident."""
+_INCIDENT_SERVICES = {
+    "Amonit": "alias",
+    "Better Stack": None,
+    "FireHydrant": "dedup",
+    "GoAlert": "dedup",
+    "ilert": "dedup",
+    "incident.io": "dedup",
+    "Jira": "alias",
+    "Opsgenie": "alias",
+    "OpsiMate": "dedup",
+    "Pager Duty": "dedup",
+    "PagerTree": "thirdparty",
+    "SIGNL4": "external_id",
+    "Spike.sh": None,
+    "Splunk On-Call": "entity_id",
+    "Squadcast": "dedup",
+    "TeamPager": "dedup",
+    "xMatters": None,
+}
+"""The services in which a message opens an incident, by their names in Apprise.
+
+Each value is the plug-in's attribute for the key by which the service merges messages; None if it has none.
+"""
 
 _reasons: ContextVar[list[str]] = ContextVar("reasons")
 """The reasons of the failures that occurred while the current thread sent its notification."""
@@ -46,6 +67,8 @@ class Notification(TypedDict):
     tone: str
     texts: list[str]
     """Alternative versions of the message's body, the longest first."""
+    key: str
+    """The message's `Message.key`."""
 
 
 def main(
@@ -103,20 +126,34 @@ def _notify(notification: Notification) -> bool:
     if plugin.overflow_mode == apprise.OverflowMode.UPSTREAM:
         # a service may refuse a long message, however often it is sent
         plugin.overflow_mode = apprise.OverflowMode.TRUNCATE
-    tone = _tone_for(plugin, notification["tone"])
-    if tone is None:
-        return True
-    text = _text_for(plugin, notification)
-    return bool(service.notify(text, notification["title"], notify_type=tone, body_format="text"))
+    if _opens_incidents(plugin):
+        if notification["tone"] == "success":
+            return True  # the end of a problem would open another incident, or close another problem's
+        notification = _as_own_incident(plugin, notification)
+    text, title = _text_for(plugin, notification), notification["title"]
+    return bool(service.notify(text, title, notify_type=notification["tone"], body_format="text"))
 
 
-def _tone_for(plugin: Any, tone: str) -> str | None:
-    """Returns the Apprise type with which to send a message; None if the service must not get it."""
-    if str(plugin.service_name) not in _INCIDENT_SERVICES:
-        return tone
-    if tone == "success" and getattr(plugin, "action", "new") in ("new", "trigger"):
-        return None  # the end of a problem would open another incident
-    return "warning" if tone == "info" else tone  # Opsgenie's plug-in drops an info without an open incident
+def _opens_incidents(plugin: Any) -> bool:
+    is_log = getattr(plugin, "mode", None) == "logs"  # Better Stack has both
+    return str(plugin.service_name) in _INCIDENT_SERVICES and not is_log
+
+
+def _as_own_incident(plugin: Any, notification: Notification) -> Notification:
+    """Gives the plug-in the message's key, and returns the notification to send with it.
+
+    By default, plug-ins derive the key from the title or the URL. A second problem would then be merged into
+    the open incident of the first, and page no one.
+    """
+    key, title = notification["key"], notification["title"]
+    if attribute := _INCIDENT_SERVICES[str(plugin.service_name)]:
+        prefix = getattr(plugin, attribute, None)  # from the URL
+        setattr(plugin, attribute, f"{prefix}-{key}" if prefix else key)
+    else:
+        title = f"{title} [{key[:8]}]"  # the service may merge equal titles
+    # for several services, an info opens no incident
+    tone = "warning" if notification["tone"] == "info" else notification["tone"]
+    return {**notification, "title": title, "tone": tone}
 
 
 def _text_for(plugin: Any, notification: Notification) -> str:
@@ -125,9 +162,7 @@ def _text_for(plugin: Any, notification: Notification) -> str:
     The limit applies to the bytes of the title and the body after escaping.
     """
     convert: Any = import_module("apprise.conversion").convert_between
-
-    # in later versions of Apprise, a service may have several formats
-    markup = plugin.resolve_format("text") if hasattr(plugin, "resolve_format") else plugin.notify_format
+    markup = plugin.resolve_format("text")
     for text in notification["texts"]:
         escaped = convert("text", markup, f"{notification['title']}\r\n{text}")
         if len(escaped.encode()) <= plugin.body_maxlen:

@@ -56,7 +56,7 @@ def deliver(config: Config, messages: Mapping[int, Message]) -> dict[int, str]:
     """Sends messages concurrently; ``messages`` is keyed by the URL's position in ``alerts.to``.
 
     Returns the positions of the URLs that have not accepted their message, each with a short reason such as
-    ``HTTP status 404``, which may be empty. Raises ConfigError if Apprise is not installed.
+    ``HTTP status 404``, which may be empty. Raises ConfigError if Apprise is missing or too old.
     """
     if not messages:
         return {}
@@ -82,7 +82,7 @@ def notification_for(config: Config, position: int, message: Message) -> Notific
         more = [f"And {counted(hidden, 'more problem')}."] if hidden else []
         texts.append("\n".join([*message.lines[:shown], *more, footer]))
     url = config.alert_urls[position].get_secret_value()
-    return {"url": url, "title": message.title, "tone": message.tone, "texts": texts}
+    return {"url": url, "title": message.title, "tone": message.tone, "texts": texts, "key": message.key}
 
 
 def _run_apprise_process(notifications: Sequence[Notification]) -> list[str | None]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
+import secrets
 import socket
-from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -27,21 +28,31 @@ class Message(NamedTuple):
     lines: list[str]
     tone: str
     """One of Apprise's types: ``failure``, ``success`` or ``info``."""
+    key: str
+    """Identifies the message's incident. It stays the same when the message is sent again."""
 
 
 def compose(config: Config, entries: Sequence[Entry]) -> Message:
     """Returns an alert message with one line for each problem that is new, continues or has ended."""
     entries = sorted(entries, key=lambda entry: (entry.news == "Ended", bool(entry.alert.queue)))
     lines = [_line(entry) for entry in entries]
-    ended = Counter(entry.news for entry in entries)["Ended"]
-    if current := len(entries) - ended:
-        return Message(_title(config, counted(current, "problem")), lines, "failure")
-    return Message(_title(config, f"{counted(ended, 'problem')} ended"), lines, "success")
+    current = [entry for entry in entries if entry.news != "Ended"]
+    if current:
+        return Message(_title(config, counted(len(current), "problem")), lines, "failure", _key(current))
+    title = _title(config, f"{counted(len(entries), 'problem')} ended")
+    return Message(title, lines, "success", _key(entries))
 
 
 def compose_test(config: Config) -> Message:
     """Returns the test message that ``doctor --alert`` sends."""
-    return Message(_title(config, "test"), ["This is a test. Alerts will arrive here."], "info")
+    lines = ["This is a test. Alerts will arrive here."]
+    return Message(_title(config, "test"), lines, "info", secrets.token_hex(16))
+
+
+def _key(entries: Sequence[Entry]) -> str:
+    # not the text, whose counts and sending host may change before the message is sent again
+    news = sorted((entry.alert.name, entry.at) for entry in entries)
+    return hashlib.sha256(ascii(news).encode()).hexdigest()[:32]
 
 
 def _title(config: Config, summary: str) -> str:

@@ -11,7 +11,8 @@ import pytest
 from chronosd.config.load import parse
 from chronosd.inspector.alerts import apprise_process
 from chronosd.inspector.alerts.delivery import deliver, notification_for
-from chronosd.inspector.alerts.message import Message
+from chronosd.inspector.alerts.message import Message, compose, compose_test
+from chronosd.inspector.alerts.state import Alert, Entry
 from tests.support.servers.chat import TOKEN, Chat, MailServer, TlsChat, serving
 from tests.support.servers.ports import free_ports
 from tests.support.servers.tls import CERTIFICATE
@@ -19,9 +20,31 @@ from tests.support.waiting import LONG_S
 
 FOOTER = "For details: chronosd doctor"
 LINE = "New: Tasks keep failing (failing, queue mail, kind shop.tasks.send_mail, 12 tasks, OSError)"
-FAILING = Message("chronosd shop: 1 problem", [LINE], "failure")
-ENDED = Message("chronosd shop: 1 problem ended", [LINE.replace("New", "Ended")], "success")
-TEST = Message("chronosd shop: test", ["This is a test."], "info")
+FAILING = Message("chronosd shop: 1 problem", [LINE], "failure", "a" * 32)
+ENDED = Message("chronosd shop: 1 problem ended", [LINE.replace("New", "Ended")], "success", "b" * 32)
+
+UUID = "11111111-2222-4333-8444-555555555555"
+INCIDENT_KEYS = {
+    f"amonit://{'a' * 32}@shop": "alias",
+    f"betterstack://{'a' * 24}/ops@shop.test": "summary",
+    f"firehydrant://{UUID}": "idempotency_key",
+    f"goalert://goalert.test/{UUID}": "dedup",
+    f"ilert://il1api{'a' * 40}": "alertKey",
+    f"incidentio://{'0' * 26}/{'a' * 64}": "deduplication_key",
+    "jira://apikey": "alias",
+    "opsgenie://apikey": "alias",
+    "opsimate://apikey@opsimate.test": "id",
+    "pagerduty://routing@apikey": "dedup_key",
+    "pagerduty://routing@apikey?action=map&dedup=shop": "dedup_key",
+    "pagertree://int_abcdefghijk": "id",
+    "signl4://secret": "X-S4-ExternalID",
+    f"spike://{'a' * 32}": "message",
+    "splunk://routing@apikey": "entity_id",
+    f"squadcast://{'a' * 40}": "event_id",
+    f"teampager://{'0' * 26}/tpwh_{'a' * 43}": "dedupKey",
+    f"xmatters://apikey@xmatters.test/{UUID}": "summary",
+}
+"""A URL of each service that opens incidents, and the field of its request that tells incidents apart."""
 
 TRACER = """
 import os, sys
@@ -102,24 +125,42 @@ def test_a_message_fits_the_limit_of_its_service_in_bytes(any_service, monkeypat
 
 @pytest.mark.integration
 def test_the_escapes_of_teams_leave_room_for_the_footer(any_service):
-    import apprise
-
-    urls = ["workflows://teams.test/abcdef/signature", "msteams://team/a@b/c/d"]  # by Apprise's version
-    url = next(url for url in urls if apprise.Apprise.instantiate(url))
+    url = "workflows://teams.test/abcdef/signature"
     send_here(url, FAILING._replace(lines=["New: (a_b.c_d) (e_f.g_h)" * 2] * 20))
     (post,) = any_service.posts
     assert FOOTER in json.dumps(post)
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("url", ["opsgenie://apikey", "pagerduty://routing@apikey"])
-def test_a_test_and_a_problem_open_an_incident_each_and_an_end_opens_none(any_service, url):
+@pytest.mark.parametrize("url", INCIDENT_KEYS)
+def test_each_problem_and_test_opens_one_incident_and_an_end_sends_nothing(any_service, url):
+    import apprise
+
+    if apprise.__version__.startswith("2.2.") and url.startswith(("amonit", "opsimate", "teampager")):
+        pytest.skip("the oldest supported Apprise lacks this service")
     any_service.answer = b'{"requestId": "1"}'
-    requests = []
-    for message in (TEST, FAILING, ENDED):
+    config = config_with(url)
+    first, second = (compose(config, [Entry(Alert("behind", queue), 0, "New")]) for queue in ("a", "b"))
+    for message in (first, first, second, ENDED, compose_test(config), compose_test(config)):
         send_here(url, message)
-        requests.append(any_service.requests)
-    assert requests == [1, 2, 2]
+    key, repeated, *others = (post[INCIDENT_KEYS[url]] for post in any_service.posts)
+    assert key == repeated
+    assert len(others) == len({*others} - {key}) == 3
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("url", ["json://chat.test", f"betterstack://{'a' * 24}@logs.test"])
+def test_a_service_without_incidents_gets_the_end_of_a_problem(any_service, url):
+    send_here(url, ENDED)
+    assert [post["title"] for post in any_service.posts] == [ENDED.title]
+
+
+@pytest.mark.integration
+def test_twelve_problems_fit_the_summary_of_pagerduty(any_service):
+    send_here("pagerduty://routing@apikey", FAILING._replace(lines=[LINE] * 12))
+    (post,) = any_service.posts
+    assert len(post["payload"]["summary"]) <= 1024
+    assert post["payload"]["summary"].endswith(f"more problems.\n{FOOTER}")
 
 
 @pytest.mark.integration

@@ -29,7 +29,7 @@ def test_a_message_names_the_problem_its_place_and_its_size():
     dead = Alert("new-dead-letters", "mail", "shop.tasks.send_mail", "", 1000, True, "httpx.ReadTimeout")
     entries = [Entry(Alert("behind", "bulk", count=9), 0, "Ended"), Entry(dead, 0, "Still")]
     entries.append(Entry(Alert("reload-failed", host="web_1"), 0, "New"))
-    assert compose(config_with("json://chat"), entries) == (
+    assert compose(config_with("json://chat"), entries)[:3] == (
         f"chronosd chronos on {without_markup(socket.gethostname())}: 2 problems",
         [
             "New: A reload or restart has failed, so the previous code still runs"
@@ -47,6 +47,17 @@ def test_a_message_with_only_ends_is_a_success():
     message = compose(config_with("json://chat"), entries)
     title = f"chronosd chronos on {without_markup(socket.gethostname())}: 25 problems ended"
     assert (message.title, message.tone) == (title, "success")
+
+
+def test_a_message_keeps_its_key_only_while_it_has_the_same_news():
+    def key(*entries):
+        return compose(config_with("json://chat"), entries).key
+
+    first, other = Entry(Alert("behind", "mail", count=9), 100.5, "New"), Entry(Alert("memory"), 100.5, "New")
+    grown = Entry(Alert("behind", "mail", count=12), 100.5, "New")
+    assert key(first) == key(grown) == key(first, Entry(Alert("memory"), 160.5, "Ended"))
+    returned = Entry(first.alert, 900.5, "New")
+    assert len({key(first), key(other), key(first, other), key(returned)}) == 4
 
 
 def test_the_title_tells_the_stages_of_an_application_apart():
