@@ -5,8 +5,10 @@ The URLs are secrets. Messages name a URL by its position, and Apprise's log, wh
 
 from __future__ import annotations
 
+import importlib.metadata
 import importlib.util
 import logging
+import re
 from typing import TYPE_CHECKING
 
 from chronosd.errors import ConfigError
@@ -14,16 +16,24 @@ from chronosd.errors import ConfigError
 if TYPE_CHECKING:
     from chronosd.config.schema import Config
 
+_MIN_APPRISE = (2, 2)
+"""Older versions exceed PagerDuty's size limit, and before 1.12 accept any mail server's certificate."""
+
 
 def require_apprise(config: Config) -> None:
-    """Raises ConfigError unless Apprise is installed. Does not import it."""
+    """Raises ConfigError if Apprise is missing or too old."""
     if importlib.util.find_spec("apprise") is None:
-        remedy = "run: pip install apprise (the extra `alerts`)"
-        raise ConfigError([f"{config.where('alerts')}: alerts: requires apprise; {remedy}"])
+        problem = "requires apprise; run: pip install apprise"
+    elif tuple(map(int, re.findall(r"\d+", version := _apprise_version()))) < _MIN_APPRISE:
+        oldest = ".".join(map(str, _MIN_APPRISE))
+        problem = f"requires apprise {oldest} or later, found {version}; run: pip install 'apprise>={oldest}'"
+    else:
+        return
+    raise ConfigError([f"{config.where('alerts')}: alerts: {problem} (the extra `alerts`)"])
 
 
 def check_urls(config: Config) -> None:
-    """Raises ConfigError if ``alerts`` has URLs, and Apprise is missing or rejects a URL. Sends nothing."""
+    """Raises ConfigError if ``alerts`` has URLs, and Apprise is unusable or rejects one. Sends nothing."""
     if not config.alert_urls:
         return
     require_apprise(config)
@@ -44,6 +54,13 @@ def key_of(index: int) -> str:
 def location_of(config: Config, index: int) -> str:
     """Returns the file, line and column of the entry of ``alerts.to`` that contains the URL at ``index``."""
     return config.where(f"alerts.to.{index}")
+
+
+def _apprise_version() -> str:
+    try:
+        return importlib.metadata.version("apprise")  # keeps Apprise out of the supervisor's memory
+    except importlib.metadata.PackageNotFoundError:  # a bundled copy
+        return str(importlib.import_module("apprise").__version__)
 
 
 def _is_valid(url: str) -> bool:
