@@ -38,6 +38,7 @@ TRIMMED = "chronos_tasks_trimmed_total queue=q state="
 LETTERS = "chronos_dead_letters_total queue=q decision="
 COMPENSATED = f"{LETTERS}compensated"
 DIED = "chronos_worker_exits_total reason=died signal=9"
+LOSSES = "chronos_data_losses_total"
 OF_KIND = "queue=q kind=k"
 
 
@@ -195,7 +196,21 @@ CASES = {
             "queue=q state=archived",
         ),
         Case("again", {**UP, f"{TRIMMED}archived": "4x89 5x90"}, (89, 151), (90,), "queue=q state=archived"),
-        Case("results, as Django keeps them", {**UP, f"{TRIMMED}completed": "_x9 100+100x90"}, (9, 90)),
+        Case("results", {**UP, f"{TRIMMED}completed": "_x9 100+100x90"}, (9, 90)),
+    ],
+    "ChronosResultsTrimmed": [
+        Case("the first time", {**UP, f"{TRIMMED}completed": "_x90 4x90"}, (89, 151), (90, 140), "queue=q"),
+        Case("again", {**UP, f"{TRIMMED}completed": "4x89 5x90"}, (89, 151), (90,), "queue=q"),
+        Case("dead letters", {**UP, f"{TRIMMED}archived": "_x9 100+100x90"}, (9, 90)),
+    ],
+    "ChronosDataLost": [
+        Case(
+            "two daemons notice one flush",
+            {LOSSES: "0x89 1x90", f"{LOSSES} instance=b": "0x90 1x90"},
+            *((30, 89, 152), (90, 140)),
+        ),
+        Case("before the daemon's first scrape", {LOSSES: "_x30 1x90"}, (29, 91), (30, 80)),
+        Case("a restart long after a loss", {LOSSES: "1x89 stale 0x30"}, (89, 91, 100)),
     ],
     "ChronosQueueLatency": [
         steps("chronos_queue_latency_seconds queue=q", 200, 400, 5, "queue=q"),

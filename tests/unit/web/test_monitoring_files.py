@@ -136,3 +136,41 @@ def test_prometheus_itself_takes_every_expression(tmp_path: Path) -> None:
         )
         assert checked.returncode == 0, checked.stdout + checked.stderr
         assert f"{count} rules found" in checked.stdout
+
+
+def assert_panel_shows(
+    title: str, series: dict[str, str], shown: dict[int, dict[str, int]], folder: Path
+) -> None:
+    """Evaluates a panel over series with one sample a minute; ``shown`` has its values at some minutes."""
+    (panel,) = (panel for panel in panels() if panel["title"] == title)
+    expression = panel["targets"][0]["expr"].replace("$__rate_interval", "5m").replace("$job", ".*")
+    checks = [
+        {
+            "expr": expression,
+            "eval_time": f"{minute}m",
+            "exp_samples": [{"labels": labels, "value": value} for labels, value in samples.items()],
+        }
+        for minute, samples in shown.items()
+    ]
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": checks}
+    (path := folder / "test.yaml").write_text(yaml.safe_dump({"tests": [test]}))
+    done = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.mark.promtool
+def test_the_dashboard_counts_the_first_crash_of_a_worker(tmp_path: Path) -> None:
+    series = {'chronos_worker_exits_total{reason="died",signal="9"}': "_x10 1x90"}
+    shown = {9: {"{}": 0}, 10: {"{}": 1}, 60: {"{}": 1}, 75: {"{}": 0}}
+    assert_panel_shows("Worker crashes in the last hour", series, shown, tmp_path)
+    killed = '{reason="died",signal="9"}'
+    assert_panel_shows("Ended", series, {9: {}, 10: {killed: 1}, 20: {killed: 0}}, tmp_path)
+
+
+@pytest.mark.promtool
+def test_the_dashboard_omits_the_loops_that_run_rarely(tmp_path: Path) -> None:
+    ages = {"heartbeat": "2x5", "janitor": "0+60x5"}
+    series = {f'chronos_loop_age_seconds{{loop="{loop}"}}': values for loop, values in ages.items()}
+    shown = {5: {'{loop="heartbeat"}': 2}}
+    assert_panel_shows("Time since each essential loop made progress", series, shown, tmp_path)

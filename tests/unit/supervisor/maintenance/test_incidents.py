@@ -66,6 +66,14 @@ def test_data_is_lost_if_the_server_forgets_two_announcements(announcements, is_
     assert codes(host) == []
 
 
+def test_the_signs_of_one_loss_of_data_count_once():
+    log, counts = IncidentLog(), []
+    for at in (10, 10, 9, 15, 500, 15, 500):  # a worker's board repeats its sign at every pass
+        log.note_data_loss(at)
+        counts.append(log.data_losses)
+    assert counts == [1, 1, 1, 1, 2, 2, 2]
+
+
 @pytest.mark.parametrize(("gap_s", "count", "is_loop"), [(8, 5, False), (8, 6, True), (121, 50, False)])
 def test_more_than_five_crashes_in_ten_minutes_are_a_loop(gap_s, count, is_loop):
     host = Host()
