@@ -15,10 +15,10 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       - name: Check that the addresses and the manual are ready for PyPI
@@ -39,7 +39,7 @@ jobs:
           cd "$RUNNER_TEMP"
           chronosd files chronosd.service | cmp - "$GITHUB_WORKSPACE/systemd/chronosd.service"
           chronosd demo
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: dist
           path: dist
@@ -52,7 +52,7 @@ jobs:
     permissions:
       id-token: write # trusted publishing; this job runs none of the project's code
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           name: dist
           path: dist
