@@ -21,7 +21,10 @@ def field_hints(owner: Any) -> dict[str, Any]:
 
 @lru_cache(maxsize=4096)
 def has_serializer(owner: Any, name: str) -> bool:
-    """Whether the application has a custom serializer for the field ``name`` of the class ``owner``."""
+    """Whether a custom serializer of the class ``owner``, or in its annotation, may write the field ``name``.
+
+    The fields of nested classes are not examined.
+    """
     if decorators := getattr(owner, "__pydantic_decorators__", None):
         config = getattr(owner, "model_config", None) or getattr(owner, "__pydantic_config__", {})
         if decorators.model_serializers or config.get("json_encoders"):
