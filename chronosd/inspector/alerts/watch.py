@@ -86,7 +86,7 @@ class _PassFailure(NamedTuple):
 def run_pass(spec: PassSpec) -> PassReport:
     """Checks for problems, and sends the messages that are due.
 
-    Raises ConfigError if Apprise is not installed.
+    Raises ConfigError if Apprise is missing or too old.
     """
     assert spec.config.alerts is not None
     return _Pass(spec, spec.config.alerts).run()
