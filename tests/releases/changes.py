@@ -165,5 +165,8 @@ CHANGES = (
         "give several hosts a schedule with the same name and kind, but other arguments"
         " or another shared queue"
     ),
+    Change("use `alerts` with Apprise before 2.2"),
+    Change('let "Ended" resolve incidents, or set their key in an alert URL'),
+    Change("use `alerts`"),
     Change("go back with `celery`"),
 )

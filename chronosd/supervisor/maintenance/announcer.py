@@ -26,6 +26,7 @@ from chronosd.broker import server
 from chronosd.broker.admin import on_dead_letter, renamed
 from chronosd.broker.admin.daemons import MAX_KINDS, Daemon, publish_daemon
 from chronosd.broker.admin.history import MAX_NAMED_KINDS, MINUTE_S, Counts, add_history
+from chronosd.broker.admin.outages import note_outages
 from chronosd.broker.commands import Command, Operation, checked
 from chronosd.broker.keys import Namespace
 from chronosd.broker.server import Announced
@@ -124,10 +125,10 @@ class Announcer:
             self._console.confirm((yield self._console.commands(found.at)))
         else:
             self._console.stop()
-            (written,) = yield self._console.state_commands(found.at)
-            # On a cluster, only this key's node may be down, so the error is not raised.
-            if isinstance(written, BrokerError):
-                errors[""] = written
+            for written in (yield self._console.state_commands(found.at)):
+                # On a cluster, only this key's node may be down, so the error is not raised.
+                if isinstance(written, BrokerError):
+                    errors[""] = written
         return PassResult(has_progress=True, errors=errors)
 
 
@@ -247,7 +248,7 @@ class ConsoleData:
         self._ahead_s = at - time.monotonic()
         daemon = self._state(at, self._values())
         workers = tuple(replace(worker, tasks=()) for worker in daemon.workers)
-        return [publish_daemon(self._namespace, replace(daemon, workers=workers))]
+        return self._publish(replace(daemon, workers=workers))
 
     def last_commands(self) -> list[Command[None]]:
         """Returns the commands that write the daemon's final state and last counts before it exits."""
@@ -278,7 +279,11 @@ class ConsoleData:
         self._written, self._since, self._began_at = counts, at, None
 
     def _write(self, daemon: Daemon) -> list[Command[None]]:
-        return [publish_daemon(self._namespace, daemon), *chain.from_iterable(self._unsent)]
+        return [*self._publish(daemon), *chain.from_iterable(self._unsent)]
+
+    def _publish(self, daemon: Daemon) -> list[Command[None]]:
+        outages = note_outages(self._namespace, daemon.kinds, daemon.at)
+        return [publish_daemon(self._namespace, daemon), *outages]
 
     def _state(self, at: float, values: Values) -> Daemon:
         daemon, kinds = self.describe(at), self._recent.count(at, values)

@@ -3,23 +3,27 @@
 import math
 import time
 from dataclasses import replace
+from itertools import combinations
 from pathlib import Path
 
 import orjson
 import pytest
 
-from chronosd.broker.admin.daemons import AwaitedTask, Daemon
+from chronosd.broker.admin.daemons import AwaitedTask, Daemon, DaemonKind
+from chronosd.broker.admin.outages import note_outages
 from chronosd.broker.tasks.attempts import TaskAttempt
+from chronosd.codes import CODES
 from chronosd.config.load import parse
 from chronosd.inspector.alerts.selection import shared_sightings, unread_alerts
 from chronosd.inspector.alerts.state import Alert, AlertState, Entry
 from chronosd.inspector.alerts.store import Shared, take_alerts
 from chronosd.inspector.doctor.examine import examine
+from chronosd.inspector.doctor.failures import Outage
 from chronosd.inspector.doctor.finding import Expected, Finding, problems
 from chronosd.inspector.doctor.tasks import _decisions, check_tasks, recent_dead_letters
 from chronosd.task import State
 from tests.support.queues.backlog import add_backlog
-from tests.support.queues.task_states import put_in
+from tests.support.queues.task_states import every_state, put_in
 from tests.support.waiting import wait_until
 
 
@@ -204,22 +208,106 @@ def test_a_kind_without_a_handler_is_found_behind_sleeping_tasks_and_stays_a_pro
     assert bench.runner.drive(unread_alerts(bench.namespace, state, [])) == [alert]
 
 
-def test_a_failing_task_is_a_problem_even_behind_a_hundred_sleeping_tasks(bench):
-    def examine():
-        return bench.runner.drive(check_tasks(bench.queue, Expected()))
+def put_behind_sleepers(bench, sleepers, *ids, **changes):
+    """Failed tasks that are due after so many sleeping ones."""
+    put_in(bench, State.RETRY, *ids, last_err="OSError: down", **changes)
+    bench.redis.zunionstore(bench.queue.retry, {bench.queue.retry: 1.001})
+    put_in(bench, State.RETRY, "sleeping")
+    asleep = bench.redis.hgetall(bench.queue.task("sleeping"))
+    with bench.redis.pipeline(transaction=False) as pipeline:
+        for number in range(sleepers):
+            pipeline.hset(bench.queue.task(f"z{number}"), mapping=asleep)
+            pipeline.zadd(bench.queue.retry, {f"z{number}": time.time() + 600})
+        pipeline.execute()
 
-    def unread():
-        return bench.runner.drive(unread_alerts(bench.namespace, AlertState([Entry(alert, 0, "New")]), []))
 
-    put_in(bench, State.RETRY, "failing", retried=5, last_err="OSError: down")
-    (found,) = examine()
-    (alert,) = alerts_of(bench, finding(found.code, sample=found.sample))
-    assert unread() == []
-    put_in(bench, State.RETRY, *(f"sleeping-{number}" for number in range(101)))
-    bench.redis.zincrby(bench.queue.retry, 3600, "failing")
-    assert (examine(), unread()) == ([], [alert])
-    alert = Alert("failing", "q", sample="sleeping-100")
-    assert unread() == []
+def test_a_failing_task_is_found_behind_sleeping_tasks(bench):
+    put_behind_sleepers(bench, 900, "failing", retried=5)
+    assert [found.count for found in examined(bench, "failing")] == [1]
+
+
+@pytest.mark.parametrize(("sleepers", "counted"), [(5000, "5 tasks have failed"), (10_100, "7 attempts")])
+def test_the_search_goes_further_in_an_outage_and_then_relies_on_the_counters(bench, sleepers, counted):
+    put_behind_sleepers(bench, sleepers, *"abcde", retried=1)
+    (found,) = bench.runner.drive(check_tasks(bench.queue, Expected(), {"mail:send": Outage(True, 7)}))
+    assert (found.code, counted in found.problem) == ("retrying", True)
+
+
+def store_attempts(bench, task_id, outcomes, at, free_starts=0):
+    attempts = [TaskAttempt(1, at, 0, "w", outcome, "down") for outcome in outcomes]
+    fields = {"attempts": orjson.dumps(attempts), "free_starts": free_starts}
+    bench.redis.hset(bench.queue.task(task_id), mapping=fields)
+
+
+@pytest.mark.parametrize(
+    ("failures", "failed_s", "is_found"),
+    [(60, 3600, True), (4, 3600, False), (60, 600, False)],
+    ids=["in the outage", "too few for an outage", "an occasional failure after it"],
+)
+def test_a_task_that_failed_in_an_outage_is_a_problem_while_it_waits(bench, failures, failed_s, is_found):
+    kinds = [DaemonKind("q", "mail:send", failures, failures, is_failing=True)]
+    bench.runner.run_many(note_outages(bench.namespace, kinds, time.time() - 3300))
+    put_in(bench, State.RETRY, "a", retried=1, last_err="OSError: down")
+    store_attempts(bench, "a", ["failed"], time.time() - failed_s)
+    assert len(examined(bench, "retrying")) == is_found
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "free_starts", "is_failing"),
+    [
+        (["failed"] * 3 + ["postponed"] * 2, 2, False),
+        (["postponed"] * 10, 40, False),
+        (["postponed"] * 3, 0, True),
+        (["postponed", "failed", "failed", "failed"], 1, True),
+    ],
+    ids=["polls after its failures", "has polled for long", "RetryIn uses retries", "fails after polling"],
+)
+def test_a_task_that_has_recovered_and_polls_is_not_failing(bench, outcomes, free_starts, is_failing):
+    put_in(bench, State.RETRY, "a", retried=3, last_err="RetryIn: not yet")
+    store_attempts(bench, "a", outcomes, time.time(), free_starts)
+    assert len(examined(bench, "failing")) == len(kept_open(bench, "failing", "a")) == is_failing
+
+
+def kept_open(bench, code, task_id):
+    state = AlertState([Entry(Alert(code, "q", sample=task_id), 0, "New")])
+    return bench.runner.drive(unread_alerts(bench.namespace, state, []))
+
+
+@every_state
+@pytest.mark.parametrize("code", ["failing", "schedule-blocked"])
+def test_a_reported_task_keeps_its_problem_open_until_it_has_ended(bench, code, state):
+    put_in(bench, state, "a", retried=1, last_err="OSError: down")
+    assert len(kept_open(bench, code, "a")) == (state not in (State.ARCHIVED, State.COMPLETED))
+    assert kept_open(bench, code, "gone") == []
+
+
+def test_a_finding_hides_another_only_if_it_is_reported_itself(bench):
+    put_in(bench, State.ARCHIVED, "a", last_err="OSError: down")
+    expected = expected_with("wait: 5m")
+
+    def reported(*codes):
+        findings = [finding(code, is_error=False, count=7, waited_s=7200.0) for code in codes]
+        seen = bench.runner.drive(shared_sightings(bench.namespace, findings, (), expected, time.time()))
+        return {one.alert.name for one in seen if one.delay_s < math.inf}
+
+    alone = {code: reported(code) for code in CODES}
+    hidden = {
+        (code, other)
+        for code, other in combinations(CODES, 2)
+        if not alone[code] | alone[other] <= reported(code, other)
+    }
+    assert all(alone[code] and alone[other] and reported(code, other) for code, other in hidden)
+    assert hidden == {
+        ("behind", "key-paused"),
+        ("blocked-workflow", "new-dead-letters"),
+        ("blocked-workflow", "poison"),
+    }
+
+
+@pytest.mark.parametrize(("count", "delay_s"), [(49, 300), (50, 0)])
+def test_many_expired_tasks_are_reported_at_once(bench, count, delay_s):
+    (seen,) = sightings_of(bench, finding("expiring", is_error=False, count=count), wait="5m")
+    assert seen.delay_s == delay_s
 
 
 def test_the_crashes_of_a_poison_task_are_not_counted_as_dead_letters_too(bench):

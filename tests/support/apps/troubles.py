@@ -43,6 +43,14 @@ def poll():
     mark.touch()
     raise RetryIn(delay, "{SECRET}", charge=False)
 
+@handler("flaky", retry={{"base": "6h", "cap": "6h"}})
+def flaky(fails: bool = True):
+    assert not fails
+
+@handler("stall")
+def stall():
+    raise RetryIn(0.2, charge=False)
+
 @handler("ping")
 def ping(fails: bool):
     assert not fails

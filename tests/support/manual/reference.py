@@ -6,6 +6,7 @@ gets the first line of its docstring or help, or nothing.
 
 import dataclasses
 import inspect
+import math
 import re
 from importlib import import_module
 
@@ -179,6 +180,8 @@ def _condition(row):
     """Returns a suffix for a doctor code's row: why alerts never report it, or under which condition."""
     if row.reason:
         return f": {row.reason}"
+    if row.urgent_count < math.inf:
+        return f", or at once from {row.urgent_count} tasks"
     if row.min_count == ONLY_ERRORS:
         return ", if it is an error"
     return f", if it is an error or counts {row.min_count} tasks" if row.min_count > 1 else ""

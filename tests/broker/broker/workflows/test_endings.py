@@ -71,7 +71,7 @@ def test_a_failed_clean_up_can_run_from_its_start(flow, inspector):
 @pytest.mark.parametrize("end", [failed_clean_up, compensated])
 def test_doctor_and_the_overview_report_the_dead_letter(flow, inspector, end):
     end(flow)
-    of_doctor = flow.runner.drive(check_tasks(flow.queue("default"), Expected()))
+    of_doctor = flow.runner.drive(check_tasks(flow.queue("default"), Expected(), {}))
     of_overview, _ = _of_letters(read_dead_letters(inspector, None).groups, 0, ())
     for findings in (of_doctor, of_overview):
         assert [(finding.code, finding.count) for finding in findings] == [("new-dead-letters", 1)]

@@ -53,7 +53,7 @@ def attended(bench: Bench, **expected: float) -> list[Finding]:
 
 
 def seen(bench: Bench, kinds: frozenset[str] | None = None) -> list[Finding]:
-    return bench.runner.drive(check_tasks(bench.queue, Expected(kinds=kinds)))
+    return bench.runner.drive(check_tasks(bench.queue, Expected(kinds=kinds), {}))
 
 
 def old(bench: Bench, age_s: float, *ids: str) -> None:

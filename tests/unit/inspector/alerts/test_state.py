@@ -255,3 +255,9 @@ def test_what_a_supervisor_keeps_of_a_large_state_fits_its_pipe():
     hosts = [Alert("workers-missing", host=f"{number:064}") for number in range(1000)]
     run.said(*[hosts] * 2, *[hosts[:500]] * 3)
     assert 10_000 < len(orjson.dumps(run.state.without_queues())) < 32_000
+
+
+@pytest.mark.parametrize(("minutes", "said"), [(10, ["Ended daemon-vanished"]), (59, [])])
+def test_a_vanished_daemon_that_doctor_only_forgets_gets_no_end(minutes, said):
+    run, vanished = Passes(), Alert("daemon-vanished", host="web")
+    assert run.said(*[[vanished]] * minutes, *[[]] * 5) == ["New daemon-vanished", *said]

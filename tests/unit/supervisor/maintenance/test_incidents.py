@@ -152,6 +152,16 @@ def test_a_queue_is_expiring_above_five_percent(expired, succeeded, is_found):
     assert codes(host) == ["expiring"] * is_found
 
 
+@pytest.mark.parametrize(
+    ("expired", "succeeded", "is_found"), [(400, 100, True), (49, 0, False), (50, 50, False)]
+)
+def test_a_busy_queue_does_not_hide_that_most_tasks_of_one_kind_expire(expired, succeeded, is_found):
+    host = Host()
+    host.values.add(PROCESSED, "mail", "other", "succeeded", n=100_000)
+    host.end(expired=expired, succeeded=succeeded)
+    assert codes(host) == ["expiring"] * is_found
+
+
 def test_a_refusal_is_one_finding_for_all_daemons_and_a_failed_pass_is_one_for_each():
     refused = [Daemon(f"{host}-1", alert_error="alerts.to[0] did not accept") for host in "ab"]
     failing = [Daemon(f"{host}-1", alert_error="see the log", alert_failure="unreported") for host in "cd"]
