@@ -168,5 +168,6 @@ CHANGES = (
     Change("use `alerts` with Apprise before 2.2"),
     Change('let "Ended" resolve incidents, or set their key in an alert URL'),
     Change("use `alerts`"),
+    Change("call `assert_idempotent` for a handler that does not finish"),
     Change("go back with `celery`"),
 )
