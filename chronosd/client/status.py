@@ -132,7 +132,18 @@ def read_status(
     message = _message_of(task_id, stored.msg, state)
     if not (yield from _is_of_kind(settings, where, message.kind, kind, poller)):
         return TaskStatus(task_id)
-    return _status_of(task_id, state, message, stored, type_)
+    status = _status_of(task_id, state, message, stored, type_)
+    if state is not State.RETRY or status.error:
+        return status
+    return replace(status, waits=(yield from _read_waits(where, task_id, poller)))
+
+
+def _read_waits(queue: QueueKeys, task_id: str, poller: Poller) -> Attempts[tuple[OpenWait, ...]]:
+    """Reads what a sleeping task awaits; nothing if it has woken meanwhile."""
+    from chronosd.broker.admin.facts import TaskDetails, read_waits
+
+    (fields,) = yield from poller.read([read_waits(queue, task_id)])
+    return TaskDetails.of_sleeping(fields, float(fields["wakes_at"])).waits if fields else ()
 
 
 def _status_in_workflow(

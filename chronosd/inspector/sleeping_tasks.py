@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from chronosd.broker.admin.facts import ListedTask, TaskDetails
-from chronosd.broker.commands import Command, Operation, by_name, call, in_parts, send_all
-from chronosd.broker.keys import Namespace, QueueKeys
-from chronosd.broker.tasks.steps import CLOCKS_S, STOPPING, OpenWait
+from chronosd.broker.admin.facts import ListedTask, TaskDetails, read_waits
+from chronosd.broker.commands import Operation, in_parts, send_all
+from chronosd.broker.keys import Namespace
+from chronosd.broker.tasks.steps import STOPPING, OpenWait
 from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.task import State
 from chronosd.wording import shortened
@@ -36,18 +36,13 @@ class SleepingTask(NamedTuple):
     """The earliest end of the task's sleeps and timeouts; None if only an event can wake it."""
 
 
-def read_waits(queue: QueueKeys, task: ListedTask) -> Command[dict[str, bytes]]:
-    """Reads the hash fields that say what a sleeping task waits for, and since when."""
-    return call("read_waits", (queue.task(task.id),), [JOURNAL_NOTE, (task.at or 0.0) - CLOCKS_S], by_name)
-
-
 def read_sleeping_tasks(
     namespace: Namespace, tasks: Iterable[ListedTask]
 ) -> Operation[dict[tuple[str, str], SleepingTask]]:
     """Describes the sleeping tasks among ``tasks``, keyed by queue and id. Raises BrokerError."""
     found = {}
     for part in in_parts([task for task in tasks if task.is_sleeping], _READ_AT_ONCE):
-        replies = yield from send_all([read_waits(namespace.queue(task.queue), task) for task in part])
+        replies = yield from send_all([read_waits(namespace.queue(task.queue), task.id) for task in part])
         for task, fields in zip(part, replies, strict=True):
             found[task.queue, task.id] = _sleeping_task(task, fields)
     return found

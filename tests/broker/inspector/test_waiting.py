@@ -5,18 +5,21 @@ from __future__ import annotations
 import json
 import re
 import time
+from dataclasses import replace
 
 import pytest
 
-from chronosd import Chain, ResultTimeout, Signal
+from chronosd import Chain, Group, ResultTimeout, Signal
 from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.index import store_key_limits
 from chronosd.broker.tasks.steps import FORGOTTEN, Wait, error_field, sleep_until
+from chronosd.handlers.outcome import Rejected
 from chronosd.inspector import OpenWait
 from tests.support.interfaces.views import page, shown
 from tests.support.queues.sleepers import Gatherer, store
+from tests.support.servers.round_trips import counted_round_trips
 
 MARKUP = "<script>alert(1)</script>"
 
@@ -178,3 +181,46 @@ def test_doctor_and_the_console_know_the_options_of_a_race(flow, inspector, benc
     assert (">done</span>" in html, "&lt;script&gt;" in html, MARKUP in html) == (True, True, False)
     assert "<small>race: " in html
     assert f"the signal {MARKUP!r}" in timeout_of(parents[0])
+
+
+def test_status_lists_the_waits_with_one_more_round_trip(parent):
+    client, now = parent.flow.client, round(time.time())
+    children = parent.children(1)
+    store(parent, {"step:nap": Wait(until=now + 600, is_sleep=True).encode()})
+    client.status(parent.id, queue="default")
+    with counted_round_trips() as active:
+        assert client.status(parent.id, queue="default").waits == ()
+    parent.sleep_in(children | {"approval:2": Wait(until=now + 7200, signal="approval")})
+    client.status(parent.id, queue="default")  # loads the script
+    with counted_round_trips() as waiting:
+        status = client.status(parent.id, queue="default")
+    assert (status.state.label, len(active), len(waiting)) == ("retry", 1, 2)
+    assert status.to_json()["waits"] == [
+        {"kind": "subtask", "name": "child 0", "signal": None, "until": None},
+        {"kind": "signal", "name": "approval:2", "signal": "approval", "until": now + 7200},
+        {"kind": "sleep", "name": "nap", "signal": None, "until": now + 600},
+    ]
+
+
+def test_status_lists_only_the_current_sleep(parent):
+    store(parent, {"step:earlier": sleep_until(time.time() - 600), "step:number": b"7"})
+    parent.sleep(parent.attempt(lambda task: task.sleep("nap", "1h")))
+    (wait,) = parent.flow.client.status(parent.id).waits
+    assert (wait.kind, wait.name, wait.until) == ("sleep", "nap", pytest.approx(time.time() + 3600, abs=300))
+
+
+def test_status_lists_no_waits_of_a_task_that_has_failed(parent):
+    store(parent, {"step:approval": Wait().encode()})
+    failed = replace(parent.message, last_err="boom")
+    parent.flow.run(finish.retry(parent.queue, [finish.Retried(parent.run.entry, parent.id, failed, 600)]))
+    status = parent.flow.client.status(parent.id)
+    assert (status.error, status.waits) == ("boom", ())
+
+
+@pytest.mark.parametrize("in_chain", [False, True])
+def test_a_child_group_beyond_the_limit_is_not_retried(parent, in_chain):
+    group = Group().add("member").on_complete("callback")
+    group.members *= 10_001
+    outcome = parent.attempt(lambda task: task.run("all", Chain().then_group(group) if in_chain else group))
+    assert isinstance(outcome, Rejected)
+    assert "at most 10000 members (got 10001)" in outcome.error

@@ -15,7 +15,7 @@ def test_it_follows_a_task_from_waiting_to_its_result(site, tmp_path):
     client = site.client
     task_id = client.enqueue(export.bind(str(tmp_path / "gate")), delay="1h").id
     empty = {"id": task_id, "progress": None, "result": None, "error": None}
-    empty |= {"started_at": None, "cancel_requested": False}
+    empty |= {"started_at": None, "cancel_requested": False, "waits": []}
     assert client.status(task_id).to_json() == {**empty, "state": "scheduled", "done": False}
     site.inspector.run_task(task_id)
     progress = wait_until(lambda: client.status(task_id).to_json()["progress"])
