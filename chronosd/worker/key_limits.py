@@ -1,5 +1,7 @@
 """How an idle worker learns that a key of an empty queue has been paused or limited.
 
+It learns of the beginning and the end of a queue's hold in the same way.
+
 A fetch would report the change, but an idle worker sends no fetch, and its blocking read would claim the
 key's tasks. The worker therefore checks all awake queues once a second, with one script for many queues.
 """

@@ -1,9 +1,11 @@
 -- Purpose  Counts a queue's tasks by state. It reads one entry, however long the queue is; in an indexed queue it also
 --          reads up to 2,000 running entries before that one.
 -- KEYS     1 stream (stream)  2 scheduled  3 retry  4 archived  5 completed (zsets)  6 flow (hash)
+--          7 held (string: see hold_queue)
 -- ARGV     1 group
 -- Returns  {ready, active, scheduled, retry, archived, completed,
---          milliseconds for which the oldest ready task has waited ('' = none is ready), consumers}
+--          milliseconds for which the oldest ready task has waited ('' = none is ready), consumers,
+--          milliseconds until the queue's hold ends ('' = it has none)}
 -- Note     A stream, group or set that is missing, or has the wrong type, counts as empty.
 --#include clock
 --#include value_of
@@ -20,7 +22,8 @@ local active, consumers = value_of(about, 'pending') or 0, value_of(about, 'cons
 local delivered, lag = value_of(about, 'last-delivered-id') or '0-0', value_of(about, 'lag')
 local ready, waited = 0, ''
 local first = {}
-if redis.call('EXISTS', KEYS[6]) == 0 then
+local found = redis.call('EXISTS', KEYS[6], KEYS[7], KEYS[7]) -- a key counts as often as it is named
+if found % 2 == 0 then
   first = redis.pcall('XRANGE', stream, '(' .. delivered, '+', 'COUNT', 1)
 elseif count('XLEN', stream) > active then
   first, lag = undelivered(stream, group, '', 1, false, 2000), nil
@@ -36,5 +39,5 @@ if first[1] then
 end
 return {
   ready, active, count('ZCARD', KEYS[2]), count('ZCARD', KEYS[3]), count('ZCARD', KEYS[4]),
-  count('ZCARD', KEYS[5]), waited, consumers,
+  count('ZCARD', KEYS[5]), waited, consumers, found >= 2 and math.max(redis.call('PTTL', KEYS[7]), 1) or '',
 }

@@ -33,7 +33,7 @@ class QueueControls:
         self.needs_key_limits = [KeyLimits.of(config.queues[name]) is not None for name in names]
         """For each queue, whether the configuration gives it limits per key or kind."""
         self.key_limited = {queue for queue, is_needed in enumerate(self.needs_key_limits) if is_needed}
-        """The queues with limits per key or kind: as configured at first, and then as of their last fetch."""
+        """The queues with limits per key or kind, or a hold: as configured, then as of their last fetch."""
         self.indexed: set[int] = set()
         """The queues that have an index, because they use keys or priorities, as of their last fetch."""
 

@@ -7,12 +7,13 @@ import os
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from chronosd.broker.message import MAX_MESSAGE_BYTES, MAX_PAYLOAD, Message, encode
-from chronosd.errors import RetryIn, SkipRetry
+from chronosd.errors import RateLimited, RetryIn, SkipRetry
 from chronosd.handlers.frames import MAX_STACK, clean, frame
 from chronosd.handlers.outcome import (
     MAX_DELAY_S,
@@ -354,3 +355,48 @@ def test_the_largest_result_fits_into_one_message_with_the_arguments_and_the_pre
     message = Message("c:1", "kind", "default", payload, result=b"1" * limit, workflow=workflow)
     assert limit > 14 << 20
     assert len(encode(message, State.COMPLETED)) <= MAX_MESSAGE_BYTES
+
+
+NOW = 784111777 - 120
+"""Two minutes before the date in the examples of RFC 9110."""
+
+
+@pytest.mark.parametrize(
+    ("value", "delay_s"),
+    [
+        ("120", 120),
+        (" 120 ", 120),
+        (120, 120),
+        ("2m", 120),
+        (timedelta(minutes=2), 120),
+        ("Sun, 06 Nov 1994 08:49:37 GMT", 120),
+        ("Sunday, 06-Nov-94 08:49:37 GMT", 120),
+        ("Sun Nov  6 08:49:37 1994", 120),
+        ("Sun, 06 Nov 1994 09:49:37 +0100", 120),
+        ("Sat, 05 Nov 1994 08:49:37 GMT", 1),
+        ("0", 1),
+        (-5, 1),
+        (None, 30),
+    ],
+)
+def test_rate_limited_reads_retry_after(value: Any, delay_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("chronosd.handlers.outcome.time", SimpleNamespace(time=lambda: NOW))
+    assert from_exception(RateLimited(value)) == Postponed(delay_s, False, "rate limited", hold_s=delay_s)
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["", "soon", "Sun, 99 Nov 1994 08:49:37 GMT", "1799400000", 1799400000000, 10**400, float("nan"), [1]],
+    ids=lambda value: str(value)[:30],
+)
+def test_rate_limited_holds_despite_an_unreadable_delay_and_says_so(value: Any) -> None:
+    outcome = from_exception(RateLimited(value, "the CRM refuses"))
+    assert isinstance(outcome, Postponed)
+    assert (outcome.delay_s, outcome.hold_s, outcome.charge) == (30, 30, False)
+    assert outcome.error.startswith(f"the CRM refuses (the delay '{str(value)[:10]}")
+
+
+def test_a_group_holds_the_queue_only_for_the_delays_of_rate_limited() -> None:
+    outcome = from_exception(ExceptionGroup("", [RateLimited(5), RateLimited(9), RetryIn(600, charge=False)]))
+    assert isinstance(outcome, Postponed)
+    assert (outcome.delay_s, outcome.hold_s, outcome.charge) == (600, 9, False)

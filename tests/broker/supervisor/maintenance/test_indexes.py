@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from chronosd.broker.tasks.limits import end_hold, hold_queue
 from chronosd.config.schema import QueueConfig
 from chronosd.supervisor.maintenance import indexes
 from chronosd.supervisor.maintenance.forwarder import Forwarder
@@ -178,3 +179,13 @@ def test_a_queue_without_an_index_costs_no_command(hosts):
     hosts.run(1, host)
     with pytest.raises(StopIteration):
         next(host.run_once())
+
+
+def test_a_held_queue_offers_nothing(hosts, bench):
+    hosts.q.add("a1", "b1")
+    bench.run(hold_queue(bench.queue, 600))
+    host = hosts.start()
+    assert hosts.offers == []
+    bench.run(end_hold(bench.queue))
+    hosts.run(1, host)
+    assert hosts.offers == [{"q": 2}]

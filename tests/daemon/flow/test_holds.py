@@ -1,0 +1,98 @@
+"""`RateLimited` with real daemons."""
+
+from __future__ import annotations
+
+import pytest
+
+from chronosd import Client, Inspector, State
+from tests.support.manual.documents import recipe
+from tests.support.waiting import LONG_S, wait_until
+
+HANDLERS = f"""
+from types import SimpleNamespace
+from chronosd import current_task
+from tests.support.apps.ledger import Ledger
+
+ledger = Ledger.of_environment()
+
+async def post(retry_after):
+    task = current_task()
+    with ledger.run(task.id):
+        status = 429 if retry_after and task.attempt == 1 else 200
+        return SimpleNamespace(status_code=status, headers={{"Retry-After": retry_after}})
+
+{recipe("flow", "python", "raise RateLimited")}
+"""
+CONFIG = {"handlers": {"push": "handlers:push"}}
+
+
+@pytest.mark.parametrize(
+    ("is_cluster", "settings"),
+    [(False, {}), (True, {}), (False, {"rate_limit": "100/s"}), (False, {"per_key": {"max_in_flight": 9}})],
+    ids=["server", "cluster", "rate", "keys"],
+)
+def test_a_hold_stops_two_daemons_and_never_ends_a_pause(
+    daemon, request, redis_url, namespace, is_cluster, settings
+):
+    url = request.getfixturevalue("cluster").url if is_cluster else redis_url
+    options = {"handlers": HANDLERS, "config": CONFIG, "queues": {"crm": settings, "other": 1}}
+    daemons = [daemon(redis_url=url, workers=1, concurrency=1, **options) for _ in range(2)]
+    with (
+        Client(url, namespace=namespace, timeout=LONG_S) as client,
+        Inspector(url, namespace=namespace, timeout=LONG_S) as inspector,
+    ):
+
+        def push(retry_after="", queue="crm"):
+            key = "k" if "per_key" in settings else None
+            return client.enqueue("push", {"url": retry_after}, queue=queue, key=key, max_retry=0).id
+
+        def started():
+            return {task_id for one in daemons for task_id in one.ledger.starts()}
+
+        def let_both_fetch():
+            """A daemon that has run a later task of another queue has had its chance."""
+            before = [len(one.ledger.starts()) for one in daemons]
+            while any(len(one.ledger.starts()) == count for one, count in zip(daemons, before, strict=True)):
+                others = {push(queue="other") for _ in range(4)}
+                wait_until(lambda others=others: others <= started())
+
+        refused, backlog = push("1800"), {push() for _ in range(10)}
+        daemons[0].start()
+        wait_until(lambda: inspector.queue_stats("crm").held_s)
+        daemons[1].start()
+        let_both_fetch()
+        assert not backlog & started()
+        assert (client.status(refused).state, client.status(refused).error) == (State.RETRY, "rate limited")
+        assert not [finding for finding in inspector.examine().findings if finding.queue == "crm"]
+        assert daemons[0].log_records("task rate limited, queue held")
+        assert "task failed" not in daemons[0].log_text()
+        assert inspector.resume("crm")
+        wait_until(lambda: backlog <= started(), what="the tasks after the resume")
+
+        brief = push("1")
+        wait_until(lambda: client.status(brief).done, what="the end of a hold")
+        assert client.status(brief).state is None, "it has used up no retry"
+
+        brief = push("1")
+        wait_until(lambda: brief in started())
+        inspector.pause("crm")
+        wait_until(lambda: all(one.ask("status")["paused"] for one in daemons))
+        late = push()
+        wait_until(lambda: not inspector.queue_stats("crm").held_s)
+        let_both_fetch()
+        assert inspector.queue_stats("crm").paused
+        assert late not in started()
+    assert not any(one.maintenance_errors() for one in daemons)
+
+
+def test_idle_workers_start_at_most_one_task_each_during_a_hold(daemon, client, inspector):
+    queues = {"crm": 1, "other": 1}
+    one = daemon(handlers=HANDLERS, config=CONFIG, queues=queues, workers=2, concurrency=4).start()
+    client.enqueue("push", {"url": "1800"}, queue="crm")
+    wait_until(lambda: inspector.queue_stats("crm").held_s)
+    held = set()
+    for _ in range(10):
+        held.add(client.enqueue("push", {"url": ""}, queue="crm").id)
+        other = client.enqueue("push", {"url": ""}, queue="other").id
+        wait_until(lambda other=other: one.ledger.ends()[other])
+    assert len(held & one.ledger.starts().keys()) <= 2
