@@ -10,7 +10,7 @@ from typing import Any
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import is_error_field
 from chronosd.handlers.durable.steps import Steps
-from chronosd.handlers.outcome import Outcome, Sleeping
+from chronosd.handlers.outcome import Outcome, Rejected, Sleeping, Succeeded
 from chronosd.testing.clients import AsyncRecordingClient, RecordingClient
 from chronosd.values.payload import encode_args, stable_part
 
@@ -111,12 +111,25 @@ def compare(
     """
     whole = _Life(new_client(), fields={**stored})
     outcome = whole.run(attempt)
+    _check_finished(whole, outcome)
     for count, name in enumerate(whole.stored, 1):
         broken = _Life(new_client(), kill_after=count, fields={**stored})
         _check(f"after step {name!r}", _differences(whole, outcome, broken, broken.run(attempt)))
     repeated = _Life(new_client(), fields={**stored})
     repeated.run(attempt)
     _check("before its success is stored", _differences(whole, outcome, repeated, repeated.run(attempt)))
+
+
+def _check_finished(whole: _Life, outcome: Outcome) -> None:
+    # Runs that all break at the same line are equal, but prove nothing about the code after that line.
+    if isinstance(outcome, Succeeded) or (isinstance(outcome, Rejected) and whole.stored):
+        return
+    lines = [
+        f"the handler does not finish even without an interruption: {outcome}",
+        "Check its arguments. If it needs the lifespan, use the fixture chronosd_inline, or pass state=.",
+        getattr(outcome, "stack", ""),
+    ]
+    raise AssertionError("\n".join(filter(None, lines)))
 
 
 def _check(when: str, differences: list[str]) -> None:

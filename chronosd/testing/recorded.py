@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -38,7 +39,7 @@ class Recorded:
     unique_key: str = ""
     """The key of its unique lock, or empty."""
     outcome: Outcome | None = None
-    """The outcome of its attempt if the client runs tasks inline, else None."""
+    """The outcome of its last attempt if the client runs tasks inline, else None."""
     headers: Mapping[str, str] = field(default_factory=dict)
     key: str | None = None
     """The task's fairness key. If the option ``key`` is a function, this is the function's result."""
@@ -70,6 +71,15 @@ class Recorded:
     _ended_by: str = field(default="", init=False, compare=False, repr=False)
     """`CANCELLED` or `EXPIRED` if the task will not run again for that reason, else empty."""
     _attempts: int = field(default=0, init=False, compare=False, repr=False)
+    _failures: int = field(default=0, init=False, compare=False, repr=False)
+    """The number of attempts that count against ``max_retry``; always 0 without a clock."""
+    _due_at: float = field(default=0.0, init=False, compare=False, repr=False)
+    """When the task's next attempt is due, in Unix seconds; 0 if the task is not waiting."""
+    _due_by: float = field(default=0.0, init=False, compare=False, repr=False)
+    """The latest due time of a debounced task."""
+    _expires_at: float = field(default=math.inf, init=False, compare=False, repr=False)
+    _after_sleep: dict[str, bytes] = field(default_factory=dict, init=False, compare=False, repr=False)
+    """The fields that mark the current ``task.sleep`` as over, to be stored when the task wakes on time."""
     _fields: dict[str, bytes] = field(default_factory=dict, init=False, compare=False, repr=False)
     """The task's steps and signals, with the same field names as in its Redis hash."""
 
@@ -104,8 +114,8 @@ class RecordedStore:
 def state_of(record: Recorded) -> State | None:
     """Returns the state that a recorded task would have in Redis, or None if it would have been deleted.
 
-    A failure is final here, as if the task had no retries. Only `RetryIn`, a sleep or another wait leaves a
-    task in the state ``retry``.
+    Without a clock, a failure is final, as if the task had no retries. Only `RetryIn`, a sleep or another
+    wait then leaves a task in the state ``retry``.
     """
     if record._is_running:
         return State.ACTIVE
@@ -116,7 +126,9 @@ def state_of(record: Recorded) -> State | None:
             return State.COMPLETED if record.retention else None
         case Sleeping() | Postponed(charge=False) if not record._ended_by:
             return State.RETRY
-        case Postponed() if record.max_retry and not record._ended_by:
+        case Postponed() if max(record._failures, 1) <= record.max_retry and not record._ended_by:
+            return State.RETRY
+        case Failed() if 0 < record._failures <= record.max_retry and not record._ended_by:
             return State.RETRY
     return None if record.discard else State.ARCHIVED
 
@@ -146,11 +158,18 @@ def expires_within(record: Recorded, delay_s: float) -> bool:
 def error_of(record: Recorded) -> BaseException | None:
     """Returns the exception to raise for a failed task, else None.
 
-    Sleeping and `RetryIn` are not failures.
+    Sleeping is not a failure, nor is an attempt that will be retried. `RetryIn` is a failure only if a clock
+    has seen it use up the task's retries.
     """
-    if not isinstance(record.outcome, Failed | Rejected | Unsupported):
-        return None
-    text = record.outcome.error
+    match record.outcome:
+        case Rejected(text) | Unsupported(error=text):
+            pass
+        case Failed(text) if not is_unfinished(record):
+            pass
+        case Postponed(error=text) if record._failures > record.max_retry:
+            pass
+        case _:
+            return None
     error = record.exception or TaskFailed(text, task_id=record.id, error=text)
     error.add_note(f"in task {record.id} of kind {record.kind}")
     return error

@@ -27,6 +27,8 @@ from chronosd.values.payload import decode_args
 
 T = TypeVar("T")
 
+_MOMENT_S = 0.5
+
 
 def without_requests(result: T) -> Generator[Any, Any, T]:
     """Returns a procedure that sends no Redis commands and returns ``result``."""
@@ -74,6 +76,10 @@ class RecordedWaits(Waits):
 
     def put_to_sleep(self, record: Recorded, outcome: Sleeping) -> None:
         """Stores the waits with which an attempt has ended, and wakes the task if one is already over."""
+        record._due_at = time.time() + outcome.delay_s
+        if not outcome.wait:  # not stored yet, because a cancellation must still find the sleep unfinished
+            record._after_sleep = outcome.fields
+            return
         # an empty value deletes its field
         for field, value in {Field.AWAITS: b"", Field.AWAITS_ANY: b"", **outcome.fields}.items():
             if value:
@@ -94,11 +100,20 @@ class RecordedWaits(Waits):
         if not has_clean_up({**record._fields, **notes}):
             return False
         record._fields |= {**notes, CANCELLED_NOTE: FORGOTTEN}
-        record._fields.pop(Field.AWAITS, None)
+        self._make_pending(record)
+        return True
+
+    def wake_on_time(self, record: Recorded) -> None:
+        """Wakes a task whose delay, backoff, sleep or timeout is over."""
+        record._fields |= record._after_sleep
+        self._make_pending(record)
+
+    def _make_pending(self, record: Recorded) -> None:
+        record._due_at, record._after_sleep = 0.0, {}
+        record._fields.pop(Field.AWAITS, None)  # or an old event could end a later sleep
         record._fields.pop(Field.AWAITS_ANY, None)
         if not any(woken is record for woken in self._woken):
             self._woken.append(record)
-        return True
 
     def note_end(self, task_id: str) -> None:
         """Records that a task has ended. If that ends a child workflow, wakes the waiting parent."""
@@ -108,7 +123,9 @@ class RecordedWaits(Waits):
 
     def _time_of_event(self) -> float:
         """Returns the current time, made later than the previous event's even if a test froze the clock."""
-        self._last_event_at = max(time.time(), math.nextafter(self._last_event_at, math.inf))
+        now, last = time.time(), self._last_event_at
+        is_same_moment = last - _MOMENT_S < now <= last  # otherwise the test may have set the clock back
+        self._last_event_at = math.nextafter(last, math.inf) if is_same_moment else now
         return self._last_event_at
 
     def _wake_parent(self, task_id: str) -> None:
@@ -128,9 +145,7 @@ class RecordedWaits(Waits):
 
     def _wake(self, record: Recorded, event: str) -> None:
         if event in awaited_events(record._fields):
-            del record._fields[Field.AWAITS]
-            record._fields.pop(Field.AWAITS_ANY, None)
-            self._woken.append(record)
+            self._make_pending(record)
 
     def send_signal(
         self, task_id: str, queue: str | None, name: str, value: bytes, append: bool

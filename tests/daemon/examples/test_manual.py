@@ -290,7 +290,7 @@ def test_the_tests_in_the_manual_pass(tmp_path: Path) -> None:
         "test_page.py": "\n".join(blocks("testing", "python")),
         "chronos.yaml": "queues: [default]\nhandlers: [test_page]",
     }
-    assert "7 passed" in run_pytest(tmp_path, files)
+    assert "9 passed" in run_pytest(tmp_path, files)
 
 
 def test_the_handler_in_steps_calls_each_step_once() -> None:

@@ -15,6 +15,7 @@ def sql(postgresql):
     with postgresql.connect() as connection:
         connection.autocommit = True
         yield connection.execute
+        connection.execute("DROP TABLE IF EXISTS orders, chronosd_outbox")
 
 
 @pytest.mark.slow(in_gate=True)
@@ -41,3 +42,59 @@ def test_an_order_is_shipped_if_and_only_if_it_is_saved(project, postgresql, sql
     assert [poll(browser, url)["result"] for url in (book, lamp)] == ["book to Oslo", "lamp to Oslo"]
     assert sql("SELECT count(*), count(parcel) FROM orders").fetchone() == (2, 2)
     assert shop.daemon.stop() == 0
+
+
+SHARED_POOL = """
+import asyncio
+
+import pytest
+from chronosd.testing import assert_idempotent, shared_loop
+from fastapi import HTTPException
+
+from shop.db import Order, Session
+from shop.main import place_order
+from shop.tasks import Address, ship
+
+OSLO = Address(city="Oslo")
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+async def new_order():
+    async with Session.begin() as session:
+        session.add(order := Order(item="lamp"))
+    return order.id
+
+@pytest.mark.MARKER
+async def test_the_test_and_its_tasks_share_the_pool(chronosd_clock, chronosd_inline):
+    async with shared_loop():
+        with pytest.raises(HTTPException):
+            await place_order("unicorn", OSLO)
+        await place_order("book", OSLO)
+        assert [task.outcome.result for task in chronosd_inline.enqueued] == [b'"book to Oslo"']
+        task = await ship.using(delay="1h").aenqueue(order_id := await new_order(), OSLO)
+        await chronosd_clock.aadvance("1h")
+        assert await task.aresult() == "lamp to Oslo"
+        await asyncio.to_thread(assert_idempotent, ship.bind(order_id, OSLO))
+
+@pytest.mark.MARKER
+async def test_a_blocking_call_gets_the_remedy(chronosd_inline):
+    async with shared_loop():
+        order_id = await new_order()
+        with pytest.raises(Exception) as raised:
+            ship.enqueue(order_id, OSLO)
+        assert "Use aenqueue" in "".join(raised.value.__notes__)
+"""
+
+
+@pytest.mark.slow(in_gate=True)
+def test_views_tests_and_inline_tasks_share_the_pool(project, postgresql, sql):
+    url = f"postgresql+asyncpg://shop@/postgres?host={postgresql.folder}"
+    shop = project("fastapi", env={"DATABASE_URL": url})
+    shop.write_examples()
+    for plugin in ("asyncio", "anyio"):
+        shop.append(f"test_with_{plugin}.py", SHARED_POOL.replace("MARKER", plugin))
+    sql(*blocks("fastapi", "sql"))
+    sql(shop.daemon.run_command("outbox", "ddl", "postgresql").stdout)
+    assert "5 passed" in shop.python("-m", "pytest", "-q", "-p", "no:cacheprovider")

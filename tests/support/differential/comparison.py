@@ -113,6 +113,14 @@ class Comparison:
                 found.append(Disagreement(run.program, different))
         return found
 
+    def behaviours(self, programs: Iterable[Program]) -> dict[Program, Behaviour]:
+        """Runs programs in chronosd only."""
+        return {run.program: behaviour for run, behaviour in self._behaviours(programs)}
+
+    def pause(self) -> None:
+        """Lets time pass between two looks at the tasks."""
+        time.sleep(_POLL_S)
+
     def _behaviours(self, programs: Iterable[Program]) -> Iterable[tuple[_Run, Behaviour]]:
         waiting, running, progressed_at = iter(programs), list[_Run](), time.monotonic()
         while running := [*running, *map(self._start, islice(waiting, _AT_ONCE - len(running)))]:
@@ -124,7 +132,7 @@ class Comparison:
                     progressed_at = time.monotonic()
             if is_stuck:
                 return
-            time.sleep(_POLL_S)
+            self.pause()
 
     def _behaviour(self, entries: list[Entry], end: str) -> Behaviour:
         """Builds a program's `Behaviour` from its ledger entries, and from how its task has ended.

@@ -120,4 +120,67 @@ def test_a_task_has_its_own_copy_of_a_flask_context_that_a_module_has_pushed(tmp
 def test_tasks_run_in_the_transaction_of_a_django_test(tmp_path):
     write_files(tmp_path, DJANGO)
     output = run_python(tmp_path, "-m", "django", "test", "--settings=settings")
-    assert re.search(r"Ran 2 tests .*\n\nOK\n", output), output
+    assert re.search(r"Ran 4 tests .*\n\nOK\n", output), output
+
+
+SERVICE = """
+    from datetime import timedelta
+    from chronosd import current_task, handler
+
+    answers, mails, reports = [], [], []
+
+    @handler(retention="1d")
+    def deliver(hook_id: int) -> str:
+        if answers.pop(0) != 200:
+            raise ConnectionError
+        return "delivered"
+
+    @handler(retention="1d")
+    async def approve(order_id: int) -> str:
+        task = current_task()
+        for mail in ("reminder", "escalation"):
+            if await task.wait_for(f"before {mail}", signal="approval", timeout="2d"):
+                return "approved"
+            await task.step(mail, mails.append, mail)
+        return "approved" if await task.wait_for("last", signal="approval", timeout=None) else "refused"
+
+    @handler("nightly", cron="30 0 * * *", timezone="Europe/Berlin")
+    def nightly() -> None:
+        reports.append(current_task().scheduled_at.date() - timedelta(days=1))
+"""
+THROUGH_TIME = """
+    from datetime import UTC, date, datetime
+    import pytest
+    from service import answers, approve, deliver, mails, reports
+
+    def test_webhook(chronosd_clock):
+        answers[:] = [500, 500, 500, 200]
+        task = deliver.enqueue(7)
+        chronosd_clock.advance("1h")
+        assert task.result() == "delivered"
+
+    def test_approval(chronosd_clock, chronosd_inline):
+        task = approve.enqueue(7)
+        chronosd_clock.advance("2d")
+        assert mails == ["reminder"]
+        chronosd_clock.advance("2d")
+        assert mails == ["reminder", "escalation"]
+        chronosd_inline.signal(task.id, "approval", True)
+        assert task.result() == "approved"
+
+    def test_nightly_across_the_start_of_daylight_saving(chronosd_clock):
+        chronosd_clock.set(datetime(2027, 3, 26, 12, tzinfo=UTC))
+        chronosd_clock.advance("3d", schedules=["nightly"])
+        assert reports == [date(2027, 3, 26), date(2027, 3, 27), date(2027, 3, 28)]
+
+    @pytest.mark.time_machine(datetime(2020, 2, 2, tzinfo=UTC), tick=False)
+    def test_a_marker_sets_the_start(chronosd_clock):
+        chronosd_clock.advance("1d")
+        assert datetime.now(UTC) == datetime(2020, 2, 3, tzinfo=UTC)
+"""
+
+
+def test_a_service_is_tested_through_time(tmp_path):
+    files = {"pytest.ini": "", "chronos.yaml": "queues: default\nhandlers: service"}
+    output = run_pytest(tmp_path, files | {"service.py": SERVICE, "test_service.py": THROUGH_TIME})
+    assert "4 passed" in output, output

@@ -9,7 +9,8 @@ from uuid import uuid4
 
 import pytest
 
-from chronosd import Progress, State, Task
+import chronosd
+from chronosd import Progress, RetryIn, SkipRetry, State, Task, current_task
 from chronosd.testing import (
     AsyncRecordingClient,
     RecordingClient,
@@ -20,6 +21,7 @@ from chronosd.testing import (
     make_task,
     run,
 )
+from tests.support.apps.application import forget_declarations as forget_declarations
 
 
 def charge(order: str) -> str:
@@ -159,3 +161,30 @@ def test_a_handler_that_names_the_cancellation_is_interrupted_only_after_its_ste
 
     with pytest.raises(AssertionError, match="interrupted after step 'charge'"):
         assert_idempotent(enqueues)
+
+
+def _ship(order_id: int, rejects: str = "") -> None:
+    if rejects == "later":
+        raise RetryIn("1m")
+    if rejects == "after a step":
+        current_task().step("check", int)
+    if rejects:
+        raise SkipRetry(rejects)
+
+
+@pytest.mark.parametrize(
+    "args",
+    [
+        {"oder_id": 7},
+        {"order_id": "x"},
+        {"order_id": 7, "rejects": "at once"},
+        {"order_id": 7, "rejects": "later"},
+    ],
+)
+def test_assert_idempotent_fails_for_a_handler_that_does_not_finish(args):
+    with pytest.raises(AssertionError, match="does not finish even without an interruption"):
+        assert_idempotent(chronosd.handler("ship")(_ship), args)
+
+
+def test_assert_idempotent_accepts_a_rejection_after_a_step():
+    assert_idempotent(chronosd.handler("ship")(_ship).bind(7, "after a step"))
