@@ -80,6 +80,7 @@ async def test_the_test_and_its_tasks_share_the_pool(chronosd_clock, chronosd_in
 
 @pytest.mark.MARKER
 async def test_a_blocking_call_gets_the_remedy(chronosd_inline):
+    asyncio.get_running_loop().set_exception_handler(lambda *_: None)  # the broken connection complains later
     async with shared_loop():
         order_id = await new_order()
         with pytest.raises(Exception) as raised:
@@ -91,7 +92,7 @@ async def test_a_blocking_call_gets_the_remedy(chronosd_inline):
 @pytest.mark.slow(in_gate=True)
 def test_views_tests_and_inline_tasks_share_the_pool(project, postgresql, sql):
     url = f"postgresql+asyncpg://shop@/postgres?host={postgresql.folder}"
-    shop = project("fastapi", env={"DATABASE_URL": url})
+    shop = project("fastapi", env={"DATABASE_URL": url, "PYTEST_ADDOPTS": None})
     shop.write_examples()
     for plugin in ("asyncio", "anyio"):
         shop.append(f"test_with_{plugin}.py", SHARED_POOL.replace("MARKER", plugin))
