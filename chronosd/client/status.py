@@ -140,7 +140,8 @@ def read_status(
 
 def _read_waits(queue: QueueKeys, task_id: str, poller: Poller) -> Attempts[tuple[OpenWait, ...]]:
     """Reads what a sleeping task awaits; nothing if it has woken meanwhile."""
-    from chronosd.broker.admin.facts import TaskDetails, read_waits
+    from chronosd.broker.admin.facts import TaskDetails
+    from chronosd.broker.workflows.journal import read_waits
 
     (fields,) = yield from poller.read([read_waits(queue, task_id)])
     return TaskDetails.of_sleeping(fields, float(fields["wakes_at"])).waits if fields else ()

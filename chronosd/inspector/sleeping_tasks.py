@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from chronosd.broker.admin.facts import ListedTask, TaskDetails, read_waits
+from chronosd.broker.admin.facts import ListedTask, TaskDetails
 from chronosd.broker.commands import Operation, in_parts, send_all
 from chronosd.broker.keys import Namespace
 from chronosd.broker.tasks.steps import STOPPING, OpenWait
-from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
+from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal, read_waits
 from chronosd.task import State
 from chronosd.wording import shortened
 
