@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from chronosd import Client, Inspector, State
+from chronosd.broker.keys import Namespace
 from tests.support.manual.documents import recipe
+from tests.support.servers.monitor import Monitor
 from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = f"""
@@ -96,3 +98,17 @@ def test_idle_workers_start_at_most_one_task_each_during_a_hold(daemon, client, 
         other = client.enqueue("push", {"url": ""}, queue="other").id
         wait_until(lambda other=other: one.ledger.ends()[other])
     assert len(held & one.ledger.starts().keys()) <= 2
+
+
+def test_a_held_backlog_is_not_polled_for_offers(daemon, client, redis, redis_url, namespace):
+    def count(command, key):
+        return sum(words[0] == command and key in words for words in seen.so_far())
+
+    queue = Namespace(namespace).queue("crm")
+    redis.set(queue.held, 1, ex=1800)
+    client.enqueue("push", {"url": ""}, queue="crm", key="k")
+    daemon(handlers=HANDLERS, config=CONFIG, queues={"crm": {"rate_limit": "100/s"}}).start()
+    with Monitor(redis_url.removeprefix("unix://")) as seen:
+        wait_until(lambda: count("PTTL", queue.held) >= 8, what="four visits of the forwarder")
+        # Both the count of startable tasks and the maintenance of the index read the group.
+        assert count("XINFO", queue.stream) < 15

@@ -77,7 +77,6 @@ def test_a_full_server_accepts_a_hold(fresh_server):
         connect(fresh_server.url) as redis,
         closing(SyncRunner(fresh_server.url, timeout_s=LONG_S)) as runner,
     ):
-        runner.run(hold_queue(queue, 1))
         redis.config_set("maxmemory", 1)
         runner.run(hold_queue(queue, 600))
         assert redis.ttl(queue.held) > 1
