@@ -206,7 +206,7 @@ async def generate(prompt):
 
 
 def test_a_long_text_is_streamed_and_starts_over_after_a_retry(daemon, client, redis_url):
-    source = f"REDIS_URL = {redis_url!r}\n" + recipe("steps", "python", "xadd")
+    source = recipe("steps", "python", "xadd").replace("redis://cache:6379", redis_url)
     daemon(handlers=source + GENERATOR, config={"handlers": {"answer": "handlers:answer"}}).start()
     line, names = "é" * 200 + "\n\n", {"__name__": "streaming"}
     task_id = client.enqueue("answer", {"prompt": line}).id
