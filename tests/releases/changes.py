@@ -169,5 +169,7 @@ CHANGES = (
     Change('let "Ended" resolve incidents, or set their key in an alert URL'),
     Change("use `alerts`"),
     Change("call `assert_idempotent` for a handler that does not finish"),
+    Change("compare the whole of `status().to_json()`"),
+    Change("rely on retries of a handler whose group exceeds 10,000 members"),
     Change("go back with `celery`"),
 )

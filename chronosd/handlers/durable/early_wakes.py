@@ -72,7 +72,7 @@ class EarlyWakes:
             wait: the state of the wait at which the task sleeps. Pass None if no early wake is needed.
         """
         delay_s = 4.0**self._count
-        # Tests without a worker need no early wakes: no time passes, and no other task releases a lock.
+        # Tests without a worker need no early wakes: no other task runs meanwhile, and so releases a lock.
         if wait is None or not self.awake_until or sleep.delay_s <= delay_s:
             kept = {key: value for key, value in self._note.items() if key != "timer"}
             return sleep, {} if kept == self._note else {_FIELD: orjson.dumps(kept) + b"\n"}
