@@ -27,8 +27,6 @@ from chronosd.values.payload import decode_args
 
 T = TypeVar("T")
 
-_MOMENT_S = 0.5
-
 
 def without_requests(result: T) -> Generator[Any, Any, T]:
     """Returns a procedure that sends no Redis commands and returns ``result``."""
@@ -77,7 +75,7 @@ class RecordedWaits(Waits):
     def put_to_sleep(self, record: Recorded, outcome: Sleeping) -> None:
         """Stores the waits with which an attempt has ended, and wakes the task if one is already over."""
         record._due_at = time.time() + outcome.delay_s
-        if not outcome.wait:  # not stored yet, because a cancellation must still find the sleep unfinished
+        if not outcome.wait:  # its fields mark the sleep as over, which it is not if a cancellation ends it
             record._after_sleep = outcome.fields
             return
         # an empty value deletes its field
@@ -123,9 +121,7 @@ class RecordedWaits(Waits):
 
     def _time_of_event(self) -> float:
         """Returns the current time, made later than the previous event's even if a test froze the clock."""
-        now, last = time.time(), self._last_event_at
-        is_same_moment = last - _MOMENT_S < now <= last  # otherwise the test may have set the clock back
-        self._last_event_at = math.nextafter(last, math.inf) if is_same_moment else now
+        self._last_event_at = max(time.time(), math.nextafter(self._last_event_at, math.inf))
         return self._last_event_at
 
     def _wake_parent(self, task_id: str) -> None:

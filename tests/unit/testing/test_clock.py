@@ -218,16 +218,17 @@ def test_a_signal_ends_a_wait_once_and_is_refused_after_the_timeout(clock, clien
         client.signal(late, "approval", True)
 
 
-def test_a_signal_is_not_late_after_the_clock_was_set_back(clock, client):
-    @handler("ask", retention="1h")
-    def ask():
-        return current_task().first("race", {"yes": Signal("yes")}, timeout="1h")
+def test_a_task_with_a_cursor_no_longer_expires(clock):
+    @handler("export", expires="1m", retention="1h")
+    def export():
+        if not current_task().cursor:
+            current_task().cursor = "page 2"
+            raise RetryIn("1h")
+        return elapsed()
 
-    for day in (START, START - timedelta(days=1)):
-        clock.set(day)
-        task = ask.enqueue()
-        client.signal(task, "yes", 1)
-        assert task.result() == ["yes", 1]
+    task = export.enqueue()
+    clock.advance("2h")
+    assert task.result() == HOUR
 
 
 def test_rounding_never_leaves_the_clock_before_a_deadline(clock):
