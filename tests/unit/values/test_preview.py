@@ -77,3 +77,15 @@ def test_any_value_gives_a_short_valid_text():
     for value in (cycle, 10**5000, "\ud800", dict.fromkeys(range(10**5)), float("nan")):
         assert 0 < len(of_value(value).encode()) <= MAX_BYTES
     assert of_text("€" * 200) == "€" * 165 + "…"
+
+
+def test_a_preview_has_the_widest_limits_that_fit():
+    rows = [{"id": n, "name": "x" * 50} for n in range(30)]
+    assert of_value({"rows": rows}) == '{"rows":' + orjson.dumps(rows[:3]).decode()[:-1] + ",…]}"
+    assert of_value(list(range(1000, 1200))) == f"[{','.join(map(str, range(1000, 1020)))},…]"
+    fields = {f"f{n}": n for n in range(100)}
+    assert of_value([fields]) == orjson.dumps([dict(list(fields.items())[:40])]).decode()[:-2] + ",…}]"
+
+
+def test_a_name_is_masked_only_where_it_is_within_a_secret():
+    assert of_value({"token": {"id": "a"}, "id": "b"}) == '{"token":{"id":"***masked***"},"id":"b"}'
