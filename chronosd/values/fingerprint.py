@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 from collections import abc
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -32,6 +33,8 @@ _DEEPEST = 4
 """How many levels of nested classes `shape_of` describes. A recursive type needs such a limit."""
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple)
 _COLLECTIONS = (list, dict, abc.Sequence, abc.Mapping)
+_POINT_ZERO = re.compile(rb"\.0(?![^,\]}])")
+_EXPONENT = re.compile(rb"e\+?\d++(?![^,\]}])")
 
 
 def _number(text: str) -> float:
@@ -42,18 +45,39 @@ def _number(text: str) -> float:
 _decode = json.JSONDecoder(parse_float=_number).decode
 
 
-def fingerprint(payload: bytes, shape: Shape | None = None) -> str:
+def fingerprint(payload: bytes, shape: Shape | None = None, decoded: Any = None) -> str:
     """Returns the SHA-256 of JSON arguments, after normalizing them: sorted keys, and ``1`` for ``1.0``.
 
     That matches Go's JSON for a map. If the type's ``shape`` is given, defaults are filled in and sets are
-    sorted.
+    sorted. ``decoded`` is ``orjson.loads(payload)``, if the caller has it already.
     """
+    with suppress(ValueError, TypeError, AttributeError, RecursionError):
+        value = _completed(orjson.loads(payload) if decoded is None else decoded, shape)
+        if text := _without_point_zero(orjson.dumps(value, option=orjson.OPT_SORT_KEYS)):
+            return sha256(go_escapes(text)).hexdigest()
     # Other programs may store arguments that orjson cannot write, or a damaged shape.
     with suppress(ValueError, TypeError, AttributeError, RecursionError):
         if shape:
             payload = orjson.dumps(_completed(json.loads(payload), shape))
         payload = go_escapes(orjson.dumps(_decode(payload.decode()), option=orjson.OPT_SORT_KEYS))
     return sha256(payload).hexdigest()
+
+
+def _without_point_zero(text: bytes) -> bytes | None:
+    """Writes the whole floats in orjson's output as integers, in a fraction of the time of `_decode`.
+
+    Returns None if that takes a parser: for ``-0.0``, for ``.0,`` within a string, and for an exponent, which
+    may stand for an integer that orjson has rounded.
+    """
+    if _EXPONENT.search(text):
+        return None
+    pieces = _POINT_ZERO.split(text)
+    has_escapes = text.find(b"\\") >= 0
+    for piece in pieces[:-1]:
+        unescaped = piece.replace(b"\\\\", b"").replace(b'\\"', b"") if has_escapes else piece
+        if unescaped.count(b'"') % 2 or piece.endswith(b"-0"):
+            return None
+    return b"".join(pieces)
 
 
 def _completed(value: Any, shape: Shape | None) -> Any:

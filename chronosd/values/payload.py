@@ -16,17 +16,20 @@ import math
 import sys
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
+from enum import Enum
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import orjson
 
 from chronosd.errors import InvalidTask, MessageError, PayloadTooLarge
+from chronosd.values.differences import is_equal
 from chronosd.values.payload_checks import (
     COLLECTIONS,
     MASK,
     check_keys,
     check_scalars,
     check_secrets,
+    classes_in,
     error_line,
     field_values,
     has_fields,
@@ -48,6 +51,14 @@ MAX_RESULT_BYTES = 1024 * 1024
 _OPTIONS = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_SUBCLASS
 _PLAIN = frozenset((dict, list, tuple, str, int, float, bool, type(None)))
 _MASK = MASK.encode()
+_MIN_ROWS = 8
+"""The length from which a list of objects is faster to write in batches."""
+_BATCH_ROWS, _BATCH_BYTES = 64, 32 * 1024
+"""How much is serialised before the size is checked. The bytes are estimated from the earlier objects."""
+_PARTS_PER_ROW = 500
+"""Larger objects gain nothing from batches."""
+_LONG_JSON = 1000
+"""The length from which it is faster to look for sets than to run `_arranged` in vain."""
 # orjson silently reads a longer integer as a float; 19 digits are the first that may not fit. The search runs
 # on a copy in which every digit is a zero. For short texts, that takes a quarter of a regular expression's
 # time.
@@ -116,14 +127,20 @@ def with_sorted_keys(value: Any, raw: bytes) -> bytes:
     return go_escapes(orjson.dumps(_arranged(value, orjson.loads(raw), sort_keys=True)))
 
 
-def canonical_fields(fields: Mapping[str, Any], raw: bytes) -> bytes:
-    """Returns a function's arguments as canonical JSON, given their ordinary JSON ``raw``.
+def canonical_fields(fields: Mapping[str, Any], dumped: Mapping[str, Any]) -> bytes:
+    """Returns a function's arguments as canonical JSON, given their decoded JSON ``dumped``.
 
     The arguments keep their order, but dicts within them are sorted.
     """
-    dumped = orjson.loads(raw).items()
-    arranged = {name: _arranged(fields.get(name), value, sort_keys=True) for name, value in dumped}
+    arranged = {name: _canonical_part(fields.get(name), value) for name, value in dumped.items()}
     return go_escapes(orjson.dumps(arranged))
+
+
+def _canonical_part(original: Any, dumped: Any) -> Any:
+    # A value that equals its decoded JSON has no sets or fields, so orjson can sort it alone.
+    if type(original) in (dict, list) and is_equal(original, dumped):
+        return orjson.Fragment(orjson.dumps(dumped, None, orjson.OPT_SORT_KEYS))
+    return _arranged(original, dumped, sort_keys=True)
 
 
 def stable_part(value: Any, raw: bytes, again: bytes) -> bytes:
@@ -135,6 +152,15 @@ def stable_part(value: Any, raw: bytes, again: bytes) -> bytes:
     if raw == again:
         return raw
     return go_escapes(orjson.dumps(_common(value, orjson.loads(raw), orjson.loads(again))))
+
+
+class _Rows:
+    """Stands for a list of models or dataclasses, because orjson calls no callback for a list."""
+
+    def __init__(self, rows: list[Any]) -> None:
+        self.rows = rows
+        self.written: list[Any] = []
+        """Kept for the next attempt of `Encoder._dumps`, so that no object counts twice."""
 
 
 class Encoder:
@@ -188,15 +214,18 @@ class Encoder:
         return raw
 
     def objects(self) -> Iterator[tuple[Any, bytes]]:
-        """The outermost objects that pydantic has serialised, each with its JSON."""
+        """The outermost objects that pydantic has serialised, each with its JSON.
+
+        A list among them is a batch of models or dataclasses of one class.
+        """
         return ((part, raw) for part, _, raw in self._written.values())
 
     def _dumps(self) -> bytes:
         if self._writer is not None:  # orjson would write a string or a dict itself
             return orjson.dumps(object(), lambda _: self._fragment(self.value, self._writer))
-        raw = self._dumps_if_keys_are_strings(self.value)
+        raw = self._dumps_if_keys_are_strings(value := _with_rows(self.value))
         if raw is None:
-            value = _with_resolved_keys(self.value)
+            value = _with_resolved_keys(value)
             raw = self._dumps_if_keys_are_strings(value)
             if raw is None:
                 self.has_other_keys = True
@@ -214,7 +243,40 @@ class Encoder:
     def _default(self, part: Any) -> Any:
         if isinstance(part, (dict, list, str, int)):
             return _as_base_class(part)
+        if type(part) is _Rows:
+            part.written = part.written or self._in_batches(part.rows)
+            return part.written
         return self._fragment(part, _writer_of_dataclass(part))
+
+    def _in_batches(self, rows: list[Any]) -> list[Any]:
+        """Returns fragments of JSON for a list of objects, followed by the objects that need `_write`."""
+        # Sets must be sorted, and an iterator could not be read again after a fault.
+        if _may_contain(rows, (set, frozenset, Iterator), _PARTS_PER_ROW * len(rows)):
+            return rows
+        before = self._size
+        fragments, done = [self._fragment(rows[0], None)], 1
+        while done < len(rows):
+            count = min(_BATCH_ROWS, _BATCH_BYTES * done // (self._size - before + 1))
+            raw = self._write_batch(batch := rows[done : done + count]) if count > 1 else None
+            if raw is None:
+                break
+            fragments.append(orjson.Fragment(raw[1:-1]))
+            done += len(batch)
+        return fragments + rows[done:]
+
+    def _write_batch(self, batch: list[Any]) -> bytes | None:
+        """Returns the JSON of some objects; None if one has a fault, which `_write` reports with its path."""
+        try:
+            plain = _to_plain(batch, self._all_bytes)
+            check_size(plain, self.name, self._max_bytes, self._size)
+            raw = orjson.dumps(plain)
+        except Exception:  # the application's serializers may raise anything
+            return None
+        size = self._size + len(raw) - len(batch) - 1  # without brackets and commas, as `_write` counts
+        if size > self._max_bytes or (raw.find(b"null") >= 0 and has_non_finite(plain)):
+            return None
+        self._size, self._written[id(batch)] = size, (batch, None, bytes(memoryview(raw)))
+        return raw
 
     def _fragment(self, part: Any, writer: Writer | None) -> orjson.Fragment:
         if id(part) not in self._written:
@@ -234,7 +296,8 @@ class Encoder:
         self._size += len(raw)
         if self._size > self._max_bytes:
             raise too_large(self.name, f"at least {self._size}", self._max_bytes)
-        if raw.find(b"[") >= 0:  # an array may come from a set, which must be sorted
+        # An array may come from a set, which must be sorted.
+        if raw.find(b"[") >= 0 and (len(raw) < _LONG_JSON or _may_contain(part, (set, frozenset), len(raw))):
             raw = orjson.dumps(_arranged(part, plain, sort_keys=False))
         # Copied, because each result of orjson keeps a buffer of 4 KiB.
         self._written[id(part)] = part, plain, bytes(memoryview(raw))
@@ -290,6 +353,33 @@ def _decimal_text(value: Any) -> str:
     if type(value) is not getattr(sys.modules.get("decimal"), "Decimal", None):
         raise TypeError
     return str(value)
+
+
+def _with_rows(value: Any) -> Any:
+    """Replaces a long list of objects with `_Rows`, if it is the value itself or an entry of a dict."""
+    if type(value) is dict and any(map(_are_rows, value.values())):
+        return {key: _Rows(item) if _are_rows(item) else item for key, item in value.items()}
+    return _Rows(value) if _are_rows(value) else value
+
+
+def _are_rows(value: Any) -> bool:
+    return (
+        type(value) is list
+        and len(value) >= _MIN_ROWS
+        and has_fields(value[0])
+        and not isinstance(value[0], (dict, list, str, int, Enum))  # pydantic does not write these
+        and len(set(map(type, value))) == 1
+        and _writer_of_dataclass(value[0]) is None
+    )
+
+
+def _may_contain(value: Any, wanted: tuple[type, ...], max_parts: int) -> bool:
+    """Whether a part of a value is of a ``wanted`` class, or the value has too many parts to tell.
+
+    Annotations cannot tell: nothing validates a dataclass's fields, or an assignment to a model's.
+    """
+    classes = classes_in(value, max_parts)
+    return classes is None or any(issubclass(cls, wanted) for cls in classes)
 
 
 def _with_resolved_keys(value: Any) -> Any:

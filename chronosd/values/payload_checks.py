@@ -8,6 +8,8 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import fields
 from functools import lru_cache
+from itertools import chain, islice, repeat
+from operator import attrgetter
 from typing import Any
 
 from chronosd.errors import InvalidTask
@@ -42,11 +44,48 @@ def _is_class_with_fields(kind: type) -> bool:
 def field_values(value: Any) -> dict[str, Any]:
     """The fields of a model or dataclass by name, with a model's extra fields."""
     if not is_model(value):
-        return {field.name: getattr(value, field.name, None) for field in fields(value)}
+        return {name: getattr(value, name, None) for name in dataclass_names(value.__class__)}
     declared = type(value).__pydantic_fields__
     return {name: field_value for name, field_value in value.__dict__.items() if name in declared} | (
         value.model_extra or {}
     )
+
+
+@lru_cache(maxsize=1024)
+def dataclass_names(cls: Any) -> tuple[str, ...]:
+    """The names of a dataclass's fields."""
+    return tuple(field.name for field in fields(cls))
+
+
+def classes_in(value: Any, max_parts: int) -> set[type] | None:
+    """Returns the classes of all parts that `walk` would yield; None if there are more than ``max_parts``.
+
+    The parts of one class and depth are visited together, so that a long list costs few Python operations.
+    """
+    found: set[type] = set()
+    pending: list[Iterable[Any]] = [(value,)]
+    while pending:
+        parts = list(islice(pending.pop(), max_parts + 1))
+        if (max_parts := max_parts - len(parts)) < 0:  # also ends a circular reference
+            return None
+        classes: set[Any] = set(map(type, parts))
+        found |= classes
+        for cls in classes:
+            if issubclass(cls, (dict, *COLLECTIONS)) or _is_class_with_fields(cls):
+                same = parts if len(classes) == 1 else [part for part in parts if type(part) is cls]
+                pending += _children(cls, same)
+    return found
+
+
+def _children(cls: Any, parents: list[Any]) -> list[Iterable[Any]]:
+    if issubclass(cls, dict):
+        return [chain.from_iterable(map(cls.values, parents))]
+    if issubclass(cls, COLLECTIONS):
+        return [chain.from_iterable(parents)]
+    if is_model(parents[0]):
+        fields_and_extras = (map(attrgetter(name), parents) for name in ("__dict__", "__pydantic_extra__"))
+        return [chain.from_iterable(map(dict.values, filter(None, some))) for some in fields_and_extras]
+    return [map(getattr, parents, repeat(name), repeat(None)) for name in dataclass_names(cls)]
 
 
 def child_path(path: str, key: Any) -> str:

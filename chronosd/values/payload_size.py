@@ -7,10 +7,12 @@ size computed here is a lower bound of the JSON's length. Counting stops at the 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import date, datetime
+from functools import lru_cache
 from typing import Any
 
 from chronosd.errors import InvalidTask, PayloadTooLarge
-from chronosd.values.payload_checks import COLLECTIONS, MAX_DEPTH, field_values, has_fields
+from chronosd.values.payload_checks import COLLECTIONS, MAX_DEPTH, dataclass_names
 
 _SLACK = 2 * 1024 * 1024
 """How far a value may exceed its limit and still be serialised, so that the error can give its exact size."""
@@ -18,7 +20,8 @@ _SLACK = 2 * 1024 * 1024
 _DEEPEST = MAX_DEPTH + 4
 """orjson's limit on nesting. `MAX_DEPTH` is lower, so that a value can still be embedded in other JSON."""
 
-_NUMBERS = frozenset((int, float, bool, type(None)))
+_SHORT = frozenset((int, float, bool, type(None), date, datetime))
+_TEXTS = (str, bytes, bytearray)
 
 
 def check_size(value: Any, name: str, max_bytes: int, written: int = 0) -> None:
@@ -60,26 +63,37 @@ def _room_after(items: Iterable[Any], room: int, levels: int) -> int:
     if room < 0:
         return room
     for item in items:
-        kind = type(item)
+        kind: Any = type(item)
         if kind is str:
             room -= len(item) + 2
-        elif kind in _NUMBERS:
+        elif kind in _SHORT:
             continue
         elif kind is dict:
             for key, child in item.items():  # inlined, to save a call for each dict in a long list
                 room -= len(key) + 5 if isinstance(key, str) else 6
                 if type(child) is str:
                     room -= len(child)
-                elif type(child) not in _NUMBERS:
+                elif type(child) is list and room >= 0:
+                    room = _room_after(child, room - len(child), levels - 2)
+                elif type(child) not in _SHORT:
                     room = _room_after((child,), room, levels - 1)
             if room < 0:
                 break
+        elif kind is list:
+            room = _room_after(item, room - len(item), levels - 1)
+        elif names := _counted_fields(kind):
+            room = _room_after([getattr(item, name, None) for name in names], room, levels - 1)
         elif isinstance(item, COLLECTIONS):
             room = _room_after(item, room - len(item), levels - 1)
         elif isinstance(item, dict):
             room = _room_after(item.values(), _room_after(item, room - 2 * len(item), levels), levels - 1)
-        elif issubclass(kind, (str, bytes, bytearray)):
+        elif issubclass(kind, _TEXTS):
             room -= len(item)
-        elif has_fields(item) and not hasattr(kind, "__pydantic_serializer__"):
-            room = _room_after(field_values(item).values(), room, levels - 1)
     return room
+
+
+@lru_cache(maxsize=1024)
+def _counted_fields(kind: Any) -> tuple[str, ...]:
+    """The names of a plain dataclass's fields; none for another class."""
+    is_plain = hasattr(kind, "__dataclass_fields__") and not hasattr(kind, "__pydantic_serializer__")
+    return dataclass_names(kind) if is_plain and not issubclass(kind, (dict, *COLLECTIONS, *_TEXTS)) else ()

@@ -11,6 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+import orjson
+
 from chronosd.broker.tasks.options import key_text
 from chronosd.broker.tasks.schedule import Schedule, schedules_of
 from chronosd.config.retry import RetryDelay
@@ -106,7 +108,7 @@ def _hashes(schedule: Schedule, handler: Handler) -> dict[str, Any]:
                 # Encrypted arguments differ each time, so no call equals them, and each daemon would have its
                 # own lock.
                 return {}
-            hashed = canonical_fields(values, payload)
+            hashed = canonical_fields(values, orjson.loads(payload))
         except (ChronosError, SkipRetry):
             return {}  # the check warns of arguments that do not fit
     if hashed != schedule.payload:
