@@ -120,7 +120,7 @@ def test_a_recording_client_gives_a_signal_to_a_later_wait():
     client.enqueue("parent")
     [record], waits = client.enqueued, client.core.waits
     later = {"approval": Wait(until=1.0), "again": Wait(signal="approval", position=2)}
-    waits.put_to_sleep(record, SimpleNamespace(fields=fields_of(later)))
+    waits.put_to_sleep(record, SimpleNamespace(delay_s=3600, wait=Wait(), fields=fields_of(later)))
     assert [client.signal(record.id, "approval", value) for value in (7, 8)] == [True, False]
     assert (Field.AWAITS in record._fields, record.signals) == (False, {"approval #2": 7})
 
@@ -130,15 +130,15 @@ def test_a_recording_client_treats_signals_as_redis_does():
     client.enqueue("parent")
     [record], waits = client.enqueued, client.core.waits
     fields = fields_of({"late": Wait(until=1.0), "go": Wait()})
-    waits.put_to_sleep(record, SimpleNamespace(fields=fields))
+    waits.put_to_sleep(record, SimpleNamespace(delay_s=3600, wait=Wait(), fields=fields))
     with pytest.raises(SignalTooLate, match="timed out"):
         client.signal(record.id, "late")
     client.signal(record.id, "go", "wrong")
     assert Field.AWAITS not in record._fields
-    waits.put_to_sleep(record, SimpleNamespace(fields=fields))
+    waits.put_to_sleep(record, SimpleNamespace(delay_s=3600, wait=Wait(), fields=fields))
     assert waits.take_woken() == [record], "the signal has arrived during the attempt"
     client.core.drive(waits.drop_signal(Task(record.id, "parent", "default", None), "go", b'"wrong"', 1))
-    waits.put_to_sleep(record, SimpleNamespace(fields=fields_of({"go": Wait()})))
+    waits.put_to_sleep(record, SimpleNamespace(delay_s=3600, wait=Wait(), fields=fields_of({"go": Wait()})))
     assert (waits.take_woken(), record.signals) == ([], {})
     assert Field.AWAITS_ANY not in record._fields
     assert client.signal(record.id, "go", 7)
