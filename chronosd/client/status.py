@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass, field, replace
 from time import monotonic
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from chronosd.broker.commands import Attempts, Command, redis_command, text
+from chronosd.broker.commands import Attempts, Command, call, redis_command, text
 from chronosd.broker.keys import Field, Namespace, QueueKeys
 from chronosd.broker.message import Message, decode
 from chronosd.broker.tasks.enqueue import STATES
@@ -250,12 +250,10 @@ class _StatusFields(NamedTuple):
 
 
 def _read_fields(queue: QueueKeys, task_id: str) -> Command[_StatusFields | None]:
-    def parse(reply: list[bytes | None]) -> _StatusFields | None:
-        return _StatusFields(*reply) if text(reply[0]) in STATES else None
+    def parse(reply: list[bytes | None] | None) -> _StatusFields | None:
+        return _StatusFields(*reply) if reply and text(reply[0]) in STATES else None
 
-    return redis_command(
-        "HMGET", queue.task(task_id), *_StatusFields._fields[:-1], CANCELLED_NOTE, parse=parse
-    )
+    return call("read_status", (queue.task(task_id),), [*_StatusFields._fields[2:-1], CANCELLED_NOTE], parse)
 
 
 def _message_of(task_id: str, raw: bytes | None, state: State) -> Message:

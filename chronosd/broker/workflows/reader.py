@@ -141,7 +141,8 @@ def read_results(
 def count_members(queue: QueueKeys, root: str, ids: Sequence[str]) -> Command[list[Any]]:
     """Counts the unfinished tasks among ``ids``, and finds the completed and the archived tasks.
 
-    The reply is [number of unfinished tasks, indexes of completed tasks, indexes of archived tasks].
+    The reply is [number of unfinished tasks, indexes of completed tasks, indexes of archived tasks, index of
+    the last unfinished task or -1].
     """
     args = [queue.task_prefix, root, *(task_id[36:] for task_id in ids)]
     return call("count_members", (queue.completed, queue.archived), args)
@@ -201,7 +202,7 @@ class _Reader:
         for (left, name), layer in sorted(layers.items(), reverse=True):
             for ids in in_parts(layer, _COUNTED_AT_ONCE):
                 count = count_members(self._queues[name], self._record.id, ids)
-                yield count, partial(self._add_count, index, ids, left)
+                yield count, partial(self._add_count, index, name, ids, left)
 
     def awaited_members(self) -> Iterator[_Read]:
         """Yields the commands that find the archived or deleted members that still block a group."""
@@ -259,8 +260,12 @@ class _Reader:
         if exists:
             self.facts.open_groups.add(group_id)
 
-    def _add_count(self, stage_index: int, ids: Sequence[str], left: int, reply: list[Any]) -> None:
-        unfinished, completed, archived = reply
+    def _add_count(
+        self, stage_index: int, queue: str, ids: Sequence[str], left: int, reply: list[Any]
+    ) -> None:
+        unfinished, completed, archived, last = reply
+        if last >= 0:
+            self.facts.last_counted = queue, ids[last]
         self.facts.counted[stage_index] += unfinished
         self.facts.behind_counted += unfinished * (left - 1)
         self.facts.states |= {ids[index]: State.COMPLETED for index in completed}

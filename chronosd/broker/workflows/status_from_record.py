@@ -62,6 +62,8 @@ class Facts:
 
     The keys are the groups' positions in the workflow (`Record.stages`).
     """
+    last_counted: tuple[str, str] | None = None
+    """The queue and id of the last task of `counted`, which is likely to finish last."""
     behind_counted: int = 0
     """How many tasks are not enqueued yet, because they follow a task of `counted` in a chain.
 

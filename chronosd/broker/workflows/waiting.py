@@ -53,10 +53,11 @@ def read_parent_wait(namespace: Namespace, parent: Parent, root: str) -> Command
     return call("read_parent_wait", (key,), [Field.STEP + parent.step, root], parse)
 
 
-def wake_parent(namespace: Namespace, parent: Parent, root: str) -> Command[None]:
-    """Makes a parent pending if it is sleeping until its child ``root`` ends. Idempotent."""
+def wake_parent(namespace: Namespace, parent: Parent, child: Reading) -> Command[None]:
+    """Makes a parent pending if it is sleeping until this child ends. A repetition does no harm."""
     queue = namespace.queue(parent.queue)
-    return call("wake_parent", (queue.stream, queue.retry), [queue.task_prefix, parent.task_id, root])
+    args = [queue.task_prefix, parent.task_id, child.record.id, "1" if child.state == "finished" else ""]
+    return call("wake_parent", (queue.stream, queue.retry), args)
 
 
 def read_left_children(namespace: Namespace, workflow: Reading) -> Operation[list[str]]:

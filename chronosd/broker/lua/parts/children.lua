@@ -29,7 +29,7 @@ local function note_success(key, id, msg, retention, is_last)
   if parent then
     write_note(key, id, 'finished', string.sub(id, 37), 'ended', string.format('%.6f', now))
     -- A damaged parent must not fail its child.
-    pcall(wake, beside(key, 'stream'), beside(key, 'retry'), beside(key, 't:'), parent, root)
+    pcall(wake_for_success, beside(key, 'stream'), beside(key, 'retry'), beside(key, 't:'), parent, root)
   elseif is_last or is_member then
     check_child(key, id)
   end

@@ -55,7 +55,8 @@ end
 
 -- Prepares a cancelled task for its clean-up. The caller makes the task pending.
 local function begin_clean_up(key)
-  redis.call('HDEL', key, 'awaits', 'awaits_any', 'expires_at') -- first, so that a full server accepts any write
+  -- This comes first, so that a full server accepts any write.
+  redis.call('HDEL', key, 'awaits', 'awaits_any', 'awaits_left', 'expires_at')
   orphan_children(key)
   redis.call('HSET', key, CANCELLED_NOTE, EMPTY_NOTE)
   redis.call('HSET', key, 'cancel', IN_WAIT)

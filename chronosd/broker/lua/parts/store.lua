@@ -1,5 +1,6 @@
 -- Part of other scripts. Stores a new task in its location and in its hash. Every new task is stored through this part.
 --#include clock
+--#include long_message
 --#include trace
 
 -- `call` is redis.call or redis.pcall. With redis.pcall an error is returned, and nothing is stored.
@@ -22,5 +23,7 @@ local function store(call, key, id, msg, state, location, score, trace, sets)
     end
   end
   call('HSET', key, 'msg', msg, 'state', state, 'enqueued_at', now_ms)
+  local head = head_if_long(msg)
+  if head then call('HSET', key, 'head', head) end -- for read_status.lua
   if trace then leave_trace(key, trace) end
 end

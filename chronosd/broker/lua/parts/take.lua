@@ -92,7 +92,8 @@ local function take_task(entry, id)
     local normal = redis.call('HGET', key, 'normal')
     if normal then drop_pointer(normal, prefix) end
   end
-  if task[12] then redis.call('HDEL', key, 'awaits', 'awaits_any') end -- or an old event could end a later sleep
+  -- An old event must not end a later sleep.
+  if task[12] then redis.call('HDEL', key, 'awaits', 'awaits_any', 'awaits_left') end
   if task[3] or task[4] or task[6] or task[7] or task[10] or task[13] or task[14] then
     if task[10] then expiry = expiry_of(task[10]) end
     details = { task[9], '', expiry, task[3], task[4], task[6], task[7] and trace_of(key) or false, task[13], task[14] }

@@ -16,6 +16,8 @@ from chronosd.broker.message import decode
 from chronosd.broker.tasks import maintenance
 from chronosd.broker.tasks.completions import Completions
 from chronosd.broker.workflows.failed_members import report_failures
+from chronosd.broker.workflows.reader import find_record, read_record
+from chronosd.client.status import _read_fields
 from chronosd.config.retry import RetryDelay
 from chronosd.handlers.earlier_results import Earlier
 from chronosd.handlers.outcome import Failed, Rejected
@@ -294,3 +296,44 @@ class TestCommands:
         for asked in {info.id, info.callback_id or info.id}:
             assert seen(flow, asked)[1] == "boom"
             assert commands(flow, partial(flow.client.status, asked)) < 50
+
+    @pytest.mark.parametrize("ended", [0, 60])
+    def test_waiting_for_a_large_group_polls_only_its_last_unfinished_member(self, flow, ended):
+        info = flow.client.enqueue_group(members(5000, retention="1h"))
+        for run in flow.fetch(count=ended) if ended else ():
+            flow.succeed(run)
+        flow.redis.config_resetstat()
+        with pytest.raises(ResultTimeout, match=f"{ended} of 5000 tasks"):
+            flow.client.result(info, timeout=1)
+        # three scripts count the members, at the beginning and at the deadline
+        assert flow.redis.info("commandstats")["cmdstat_zmscore"]["calls"] <= 2 * 3 * 2
+
+
+def test_the_last_unfinished_member_of_a_large_group_is_known(flow):
+    info = flow.client.enqueue_group(members(30, retention="1h"))
+    runs = flow.fetch(count=30)
+    flow.bury(runs.pop())
+    flow.succeed(runs.pop())
+    flow.redis.delete(flow.queue("default").task(runs.pop().task_id))
+    record = flow.runner.drive(find_record(flow.namespace, info.id))
+    reading = flow.runner.drive(read_record(flow.namespace, record, is_brief=True))
+    assert reading.facts.last_counted == ("default", runs[-1].task_id)
+
+
+@pytest.mark.parametrize("state", [State.PENDING, State.RETRY, State.ARCHIVED, State.COMPLETED])
+@pytest.mark.parametrize("has_head", [True, False], ids=["new", "stored by 1.3 or Go"])
+def test_the_status_of_a_task_does_not_transfer_its_long_arguments(flow, state, has_head):
+    task = flow.client.enqueue('odd,"payload":"kind', {"text": "x" * 100_000}, retention="1h")
+    queue, expected = flow.queue("default"), (state, None, None)
+    if not has_head:
+        assert flow.redis.hdel(queue.task(task.id), "head")
+    if state is State.COMPLETED:
+        flow.finish(task.id, b"7")
+        expected = state, 7, None
+    elif state is not State.PENDING:
+        end(flow, flow.take(task.id), Failed("down") if state is State.RETRY else Rejected("down"))
+        expected = state, None, "down"
+    status = flow.client.status(task, kind=task.kind)
+    assert (status.state, status.result, status.error) == expected
+    assert flow.client.status(task, kind="other").state is None
+    assert len(flow.run(_read_fields(queue, task.id)).msg) < 1000
