@@ -44,7 +44,7 @@ function buildIndex() {
   // With the title in a field of its own, a title of one word would outrank any section that has all words.
   builder.field("terms");
   sections.forEach(({ location, title, text }, id) => {
-    if (!text) return; // a heading that only groups the next sections
+    if (!text || !pageWeight(location)) return; // a heading that only groups sections, or a page for contributors
     const words = wordsOf(withoutMarkup(`${title} `.repeat(TITLE_REPEATS) + text));
     for (const word of words) frequencies.set(word, (frequencies.get(word) ?? 0) + 1);
     builder.add({ id, terms: words.map(stem) }, { boost: pageWeight(location) });

@@ -45,8 +45,8 @@ def parse(line):
     return command.make_context("chronosd", words)
 
 
-def test_there_are_40_to_50_questions_and_each_answer_has_a_link_and_at_most_two_sentences():
-    assert 40 <= len(ANSWERS) == DOCUMENTS["faq"].count("\n### ") <= 50
+def test_there_are_60_to_80_questions_and_each_answer_has_a_link_and_at_most_two_sentences():
+    assert 60 <= len(ANSWERS) == DOCUMENTS["faq"].count("\n### ") <= 80
     for question, answer in ANSWERS.items():
         assert question.endswith("?")
         assert re.search(r"\]\([\w-]+\.md", answer), question

@@ -106,6 +106,11 @@ def test_the_faq_ranks_above_a_guide_and_a_guide_above_a_reference():
     assert PAGES.keys() >= REFERENCES
 
 
+def test_the_pages_for_contributors_are_not_ranked():
+    same = [Section(page, 2, page, "Cancel it.") for page in ("architecture", "contributing", "replay")]
+    assert ranked("cancel", *same) == ["replay"]
+
+
 def test_a_synonym_finds_the_manuals_word_in_any_inflection():
     assert ranked("revoking", Section("flow", 2, "Stop", "It is cancelled.")) == ["Stop"]
     assert [word for word in SYNONYMS if word not in "".join(PAGES.values())] == []
