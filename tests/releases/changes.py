@@ -1,4 +1,4 @@
-"""The intended differences from the previous release: one row for each row of the table in upgrading.md."""
+"""The intended differences from the previous release: one row for each row of the tables in upgrading.md."""
 
 from typing import NamedTuple
 
