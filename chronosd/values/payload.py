@@ -50,6 +50,7 @@ MAX_RESULT_BYTES = 1024 * 1024
 
 _OPTIONS = orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_SUBCLASS
 _PLAIN = frozenset((dict, list, tuple, str, int, float, bool, type(None)))
+_DECODED = _PLAIN - {tuple}
 _MASK = MASK.encode()
 _MIN_ROWS = 8
 """The length from which a list of objects is faster to write in batches."""
@@ -58,7 +59,7 @@ _BATCH_ROWS, _BATCH_BYTES = 64, 32 * 1024
 _PARTS_PER_ROW = 500
 """Larger objects gain nothing from batches."""
 _LONG_JSON = 1000
-"""The length from which it is faster to look for sets than to run `_arranged` in vain."""
+"""The length from which `classes_in` takes less time than the work that it may save."""
 # orjson silently reads a longer integer as a float; 19 digits are the first that may not fit. The search runs
 # on a copy in which every digit is a zero. For short texts, that takes a quarter of a regular expression's
 # time.
@@ -125,6 +126,16 @@ def canonical(value: Any, raw: bytes) -> bytes:
 def with_sorted_keys(value: Any, raw: bytes) -> bytes:
     """Returns `canonical` JSON that is made from ``raw``, and so keeps what serializers have written."""
     return go_escapes(orjson.dumps(_arranged(value, orjson.loads(raw), sort_keys=True)))
+
+
+def is_plain_source(value: Any, raw: bytes) -> bool:
+    """Whether decoding the long JSON ``raw`` would only copy ``value``. False for short JSON."""
+    if len(raw) < _LONG_JSON or not (classes := classes_in(value, len(raw))) or not classes <= _DECODED:
+        return False
+    try:
+        return go_escapes(orjson.dumps(value)) == raw  # a serializer may have written something else
+    except TypeError:  # a key that is not a string
+        return False
 
 
 def canonical_fields(fields: Mapping[str, Any], dumped: Mapping[str, Any]) -> bytes:

@@ -7,7 +7,7 @@ objects   enqueues 5,000 models or dataclasses, or encodes them as a result / py
 digests   enqueues 10,000 dicts with `unique` or `debounce` / without
 history   a worker with 1 kB of arguments and the history that `init` writes / without a history
 atomic    enqueues inside Django's `atomic` on SQLite, with the commit / outside; and the heap's peak
-small     the microseconds in which small arguments are checked and encoded
+small     checks and encodes small arguments / the standard library's dumps and loads of two scalars
 
 Up to 1.3.0, an enqueue inside `atomic` is sent at once.
 """
@@ -46,7 +46,7 @@ def main() -> None:
     for group in given.only:
         columns = [measure(checkout, group) for checkout in checkouts]
         for name in columns[0]:
-            print(f"{name:48}", *(f"{column[name]:10.1f}" for column in columns), flush=True)
+            print(f"{name:48}", *(f"{column[name]:10.2f}" for column in columns), flush=True)
 
 
 if __name__ == "__main__":

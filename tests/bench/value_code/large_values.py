@@ -149,6 +149,11 @@ def digests(harness: Harness, client: Client) -> Figures:
             harness.runner.run(redis_command("FLUSHALL"))
 
 
+def repeat(call: Callable[[], object]) -> None:
+    for _ in range(1000):
+        call()
+
+
 def small(harness: Harness, client: Client) -> Figures:
     """Leaves out the send, which would hide a difference."""
     draft, two_models, two_records = client.core.drafter.draft, rows_of(Model, 2), rows_of(Record, 2)
@@ -161,9 +166,9 @@ def small(harness: Harness, client: Client) -> Figures:
         "one model, no type": lambda: draft("untyped", two_models[0]),
         "one dataclass as a result": lambda: store_result(two_records[0], Record),
     }
+    plain = partial(repeat, lambda: json.loads(json.dumps({"number": 1, "language": "en"})))
     for use, call in uses.items():
-        least_s = min(cpu_of(lambda: [call() for _ in range(500)]) for _ in range(ROUNDS))  # noqa: B023 - called at once
-        yield f"{use}, us", least_s / 500 * 1e6
+        yield f"{use} / json", ratio(partial(repeat, call), plain)
 
 
 def worker_cpu_s(harness: Harness, daemon: Any, args: dict[str, Any]) -> float:
