@@ -33,6 +33,8 @@ _DEEPEST = 4
 """How many levels of nested classes `shape_of` describes. A recursive type needs such a limit."""
 _CONSTANT_FACTORIES = (list, dict, set, frozenset, tuple)
 _COLLECTIONS = (list, dict, abc.Sequence, abc.Mapping)
+_SHORT = 100
+"""Up to this length, `_decode` is faster than `_without_point_zero`."""
 _POINT_ZERO = re.compile(rb"\.0(?![^,\]}])")
 _EXPONENT = re.compile(rb"e\+?\d++(?![^,\]}])")
 
@@ -51,10 +53,11 @@ def fingerprint(payload: bytes, shape: Shape | None = None, decoded: Any = None)
     That matches Go's JSON for a map. If the type's ``shape`` is given, defaults are filled in and sets are
     sorted. ``decoded`` is ``orjson.loads(payload)``, if the caller has it already.
     """
-    with suppress(ValueError, TypeError, AttributeError, RecursionError):
-        value = _completed(orjson.loads(payload) if decoded is None else decoded, shape)
-        if text := _without_point_zero(orjson.dumps(value, option=orjson.OPT_SORT_KEYS)):
-            return sha256(go_escapes(text)).hexdigest()
+    if shape or len(payload) > _SHORT:
+        with suppress(ValueError, TypeError, AttributeError, RecursionError):
+            value = _completed(orjson.loads(payload) if decoded is None else decoded, shape)
+            if text := _without_point_zero(orjson.dumps(value, option=orjson.OPT_SORT_KEYS)):
+                return sha256(go_escapes(text)).hexdigest()
     # Other programs may store arguments that orjson cannot write, or a damaged shape.
     with suppress(ValueError, TypeError, AttributeError, RecursionError):
         if shape:

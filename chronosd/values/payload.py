@@ -143,15 +143,15 @@ def canonical_fields(fields: Mapping[str, Any], dumped: Mapping[str, Any]) -> by
 
     The arguments keep their order, but dicts within them are sorted.
     """
-    arranged = {name: _canonical_part(fields.get(name), value) for name, value in dumped.items()}
+    arranged = {}
+    for name, value in dumped.items():
+        original = fields.get(name)
+        # A value that equals its decoded JSON has no sets or fields, so orjson can sort it alone.
+        if type(original) in (dict, list) and is_equal(original, value):
+            arranged[name] = orjson.Fragment(orjson.dumps(value, None, orjson.OPT_SORT_KEYS))
+        else:
+            arranged[name] = _arranged(original, value, sort_keys=True)
     return go_escapes(orjson.dumps(arranged))
-
-
-def _canonical_part(original: Any, dumped: Any) -> Any:
-    # A value that equals its decoded JSON has no sets or fields, so orjson can sort it alone.
-    if type(original) in (dict, list) and is_equal(original, dumped):
-        return orjson.Fragment(orjson.dumps(dumped, None, orjson.OPT_SORT_KEYS))
-    return _arranged(original, dumped, sort_keys=True)
 
 
 def stable_part(value: Any, raw: bytes, again: bytes) -> bytes:

@@ -29,7 +29,9 @@ from chronosd.values.payload import canonical_fields
         (rb"not JSON", rb"not JSON"),
     ],
 )
-def test_keys_are_sorted_and_only_whole_numbers_lose_their_point(payload, normal):
+@pytest.mark.parametrize("form", [b"%b", b'["%b",%%b]' % (b"x" * 2000)], ids=["short", "long"])
+def test_keys_are_sorted_and_only_whole_numbers_lose_their_point(payload, normal, form):
+    payload, normal = form % payload, form % normal
     assert fingerprint(payload) == sha256(normal).hexdigest()
 
 
