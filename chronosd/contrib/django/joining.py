@@ -11,7 +11,7 @@ import logging
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, transaction
@@ -37,15 +37,21 @@ _logged_kinds: set[str] = set()
 class _JoinedTask:
     """A task that waits for the commits of some databases. Only their callbacks keep this object alive."""
 
-    def __init__(self, draft: Draft, aliases: list[str], send: Callable[[], None]) -> None:
-        self.draft, self._waiting, self._send = draft, set(aliases), send
+    __slots__ = ("__weakref__", "_send", "_waiting", "draft", "overtaken")
+
+    def __init__(self, draft: Draft, aliases: list[str], send: Callable[[], None] | None) -> None:
+        self.draft, self._waiting, self._send = draft, aliases, send
+        self.overtaken: dict[str, _Overtaken] = {}
 
     def register(self) -> None:
         new = self.draft.new
         for key in filter(None, (new.id, (self.draft.queue.name, new.id), _lock_of(self.draft))):
             _joined.tasks[key] = self
         for alias in self._waiting:
-            _on_commit_first(partial(self._committed, alias), alias)
+            previous, _joined.last[alias] = _joined.last.get(alias), self
+            known = previous.overtaken.get(alias) if previous else None
+            if overtaken := _on_commit_first(partial(self._committed, alias), alias, known):
+                self.overtaken[alias] = overtaken
 
     def is_waiting(self) -> bool:
         """Whether no database has discarded its callback, as a rollback does, also to a savepoint."""
@@ -58,7 +64,7 @@ class _JoinedTask:
 
     def _committed(self, alias: str) -> None:
         self._waiting.remove(alias)
-        if not self._waiting:
+        if self._send and not self._waiting:
             self._send()
 
     def __del__(self) -> None:
@@ -77,6 +83,8 @@ class _JoinedTasks(threading.local):
 
     def __init__(self) -> None:
         self.tasks: WeakValueDictionary[object, _JoinedTask] = WeakValueDictionary()
+        self.last: WeakValueDictionary[str, _JoinedTask] = WeakValueDictionary()
+        """The task that has joined last, keyed by the alias of the database."""
 
     def find(self, key: object) -> Draft | None:
         task = self.tasks.get(key)
@@ -114,21 +122,34 @@ def join_transaction(client: Client, call: Call) -> TaskInfo:
     except DatabaseError as error:
         error.add_note("enqueue writes to the transaction's outbox; using(transaction=False) sends at once")
         raise
-    _JoinedTask(task.draft, aliases, send=lambda: None).register()  # `write` has arranged the send
+    _JoinedTask(task.draft, aliases, send=None).register()  # `write` has arranged the send
     return task
 
 
-def _on_commit_first(callback: Callable[[], None], alias: str) -> None:
+class _Overtaken(NamedTuple):
+    """A run of the application's callbacks in a connection's ``run_on_commit``."""
+
+    start: int
+    end: int
+    last_hook: object
+
+
+def _on_commit_first(callback: Callable[[], None], alias: str, known: _Overtaken | None) -> _Overtaken | None:
     """Registers a commit callback ahead of the application's, because Django skips those after an error.
 
-    It stays behind chronosd's other callbacks, so that tasks keep their order.
+    It stays behind chronosd's other callbacks, so that tasks keep their order. Returns the callbacks that it
+    has overtaken. The next call gets them as ``known``, or a long transaction would take quadratic time.
     """
     transaction.on_commit(callback, using=alias)
     hooks = connections[alias].run_on_commit
     position = len(hooks) - 1
-    while position and not _is_own(hooks[position - 1][1]):
-        position -= 1
+    while position and not _is_own((hook := hooks[position - 1])[1]):
+        # A rollback to a savepoint may have moved or removed the known callbacks.
+        position = (
+            known.start if known and position == known.end and hook is known.last_hook else position - 1
+        )
     hooks.insert(position, hooks.pop())
+    return _Overtaken(position + 1, len(hooks), hooks[-1]) if position + 1 < len(hooks) else None
 
 
 def _is_own(callback: object) -> bool:

@@ -288,8 +288,14 @@ def test_a_callback_that_fails_at_the_commit_loses_no_task(run):
             ship.enqueue("first")
             transaction.on_commit(lambda: 1 / 0)
             ship.enqueue("second")
+            with raises(KeyError, ""), atomic():
+                transaction.on_commit(lambda: 1 / 0)
+                ship.enqueue("rolled back")
+                raise KeyError
             ship.enqueue("third")
-        assert sent() == ["first", "second", "third"]
+            transaction.on_commit(lambda: 1 / 0)
+            ship.enqueue("fourth")
+        assert sent() == ["first", "second", "third", "fourth"]
     """
     run(program, outboxes="")
 
