@@ -15,7 +15,6 @@ from chronosd.broker.keys import Namespace
 from chronosd.codes import MANY_FAILURES
 
 _KEPT_S = 86_400
-_MAX_KINDS = 1000
 
 
 def note_outages(namespace: Namespace, kinds: Iterable[DaemonKind], at: float) -> list[Command[Any]]:
@@ -26,7 +25,7 @@ def note_outages(namespace: Namespace, kinds: Iterable[DaemonKind], at: float) -
     scored = [part for kind in failing for part in (at, f"{kind.queue} {kind.kind}")]
     return [
         redis_command("ZADD", namespace.outages, *scored),
-        redis_command("ZREMRANGEBYRANK", namespace.outages, 0, -_MAX_KINDS - 1),
+        redis_command("ZREMRANGEBYSCORE", namespace.outages, "-inf", at - _KEPT_S),
         redis_command("EXPIRE", namespace.outages, _KEPT_S),
     ]
 

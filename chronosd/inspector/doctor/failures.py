@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import takewhile
@@ -28,20 +29,22 @@ SAMPLE = 100
 """The most tasks of each state that doctor reads at first, and the most retries of a kind that it counts."""
 _RETRIES, _RETRIES_IN_OUTAGE = 1000, 10_000
 """How far the retry set is searched: usually, and for the tasks of a kind with an outage."""
+_SOON_S = 60.0
 _OFTEN = 3
 """A task that has failed this many times will hardly succeed by itself."""
 _CLOCKS_S = 2.0
 """How far the clock of a worker's host may be ahead of the server's."""
 
 
-class Outage(NamedTuple):
-    """What the daemons know of a kind whose attempts have nearly all failed, now or within 24 hours."""
+class KindFailures(NamedTuple):
+    """What the daemons know of a kind's failures. In an *outage*, nearly all of its attempts fail."""
 
-    is_current: bool = False
-    failures: int = 0
+    is_outage: bool = False
+    """Whether the kind has an outage now."""
+    attempts: int = 0
     """The failed attempts of the last five minutes, without those that discarded their task."""
-    at: float = 0.0
-    """When a daemon last recorded the outage, in Unix seconds; 0 if each daemon saw too few failures."""
+    outage_at: float = 0.0
+    """When a daemon last recorded an outage, in Unix seconds; 0 if none has within 24 hours."""
 
 
 class History(NamedTuple):
@@ -72,52 +75,59 @@ def failing_kinds(daemons: Iterable[Daemon]) -> Collection[tuple[str, str]]:
     return {pair for pair, vote in votes.items() if vote > 0}
 
 
-def outages_by_queue(
-    daemons: Sequence[Daemon], recorded: Mapping[tuple[str, str], float]
-) -> dict[str, dict[str, Outage]]:
-    """Returns the daemons' current outages and the ``recorded`` ones, keyed by queue and then by kind."""
-    failures: Counter[tuple[str, str]] = Counter()
+def failures_by_queue(
+    daemons: Sequence[Daemon], outages: Mapping[tuple[str, str], float]
+) -> dict[str, dict[str, KindFailures]]:
+    """Returns the kinds that daemons see fail, or that are in the recorded ``outages``, by queue and kind."""
+    attempts: Counter[tuple[str, str]] = Counter()
     for kind in (kind for daemon in daemons if daemon.state != "vanished" for kind in daemon.kinds):
-        failures[kind.queue, kind.kind] += max(kind.failures - kind.discarded, 0)
+        attempts[kind.queue, kind.kind] += max(kind.failures - kind.discarded, 0)
     current = failing_kinds(daemons)
-    outages: dict[str, dict[str, Outage]] = {}
-    for pair in sorted({*current, *recorded}):
-        outage = Outage(pair in current, failures[pair], recorded.get(pair, 0.0))
-        outages.setdefault(pair[0], {})[pair[1]] = outage
-    return outages
+    found: dict[str, dict[str, KindFailures]] = {}
+    for pair in sorted({*+attempts, *current, *outages}):
+        failures = KindFailures(pair in current, attempts[pair], outages.get(pair, 0.0))
+        found.setdefault(pair[0], {})[pair[1]] = failures
+    return found
 
 
 def further_retries(
-    queue: QueueKeys, sample: Sequence[ListedTask], outages: Mapping[str, Outage]
+    queue: QueueKeys, sample: Sequence[ListedTask], failures: Mapping[str, KindFailures]
 ) -> Operation[tuple[list[ListedTask], bool]]:
-    """Reads on in the retry set, if tasks that sleep or poll may have crowded others out of ``sample``.
+    """Reads on in the retry set, for the tasks that others have crowded out of ``sample``.
 
-    Returns the further tasks that do not sleep, and whether the end of the set was reached. Raises
-    BrokerError.
+    It does so while tasks are due soon, as polling tasks are, or while the daemons know of failures whose
+    tasks it has not found. Returns the further tasks that do not sleep, and whether the end of the set was
+    reached. Raises BrokerError.
     """
-    first = [task for task in sample if task.state is State.RETRY]
-    if len(first) < SAMPLE:
+    page: Sequence[ListedTask] = [task for task in sample if task.state is State.RETRY]
+    if len(page) < SAMPLE:
         return [], True
-    awake = Counter(task.kind for task in first if not task.is_sleeping)
-    failed = Counter(task.kind for task in first if is_failing(task))
-    usual_limit = 0 if failed.total() == len(first) else _RETRIES
+    awake = Counter(task.kind for task in page if not task.is_sleeping)
+    failed = Counter(task.kind for task in page if is_failing(task))
+
+    def limit() -> int:
+        outages = (kind for kind, known in failures.items() if known.is_outage or known.outage_at)
+        if any(failed[kind] < MANY_FAILURES for kind in outages):
+            return _RETRIES_IN_OUTAGE
+        is_due_soon = (page[-1].at or 0.0) <= time.time() + _SOON_S
+        return _RETRIES if is_due_soon or any(failed[kind] < SAMPLE for kind in failures) else 0
+
     further, rank = [], SAMPLE
-    while rank < (
-        _RETRIES_IN_OUTAGE if any(failed[kind] < MANY_FAILURES for kind in outages) else usual_limit
-    ):
-        sleeping = yield from send(skip_retries(queue, rank, sleeping=True))
-        rank += sleeping
-        if sleeping == BATCH:
-            continue
-        page = yield from list_tasks(queue, State.RETRY, str(rank), BATCH, with_args=False)
-        rank += len(page.tasks)
-        for task in page.tasks:
+    while rank < limit():
+        if page[-1].is_sleeping:
+            sleeping = yield from send(skip_retries(queue, rank, sleeping=True))
+            rank += sleeping
+            if sleeping == BATCH:
+                continue
+        listed = yield from list_tasks(queue, State.RETRY, str(rank), BATCH, with_args=False)
+        page, rank = listed.tasks, rank + len(listed.tasks)
+        for task in page:
             # polling tasks of the same kind must not use up the share of the failed ones
             counts = failed if is_failing(task) else awake
             if not task.is_sleeping and counts[task.kind] < SAMPLE:
                 counts[task.kind] += 1
                 further.append(task)
-        if not page.next:
+        if not (listed.next and page):
             return further, True
     return further, False
 
@@ -136,13 +146,13 @@ def read_histories(queue: QueueKeys, task_ids: Sequence[str]) -> Operation[dict[
 
 
 def check_failing(
-    tasks: Sequence[ListedTask], histories: Mapping[str, History], outages: Mapping[str, Outage]
+    tasks: Sequence[ListedTask], histories: Mapping[str, History], failures: Mapping[str, KindFailures]
 ) -> list[Finding]:
     """Returns a finding for each kind and error with which unfinished tasks have failed `_OFTEN` times.
 
     Tasks with fewer failures are reported if they share that error, because the remedy runs them too, or if
-    one of them has failed in a recorded outage. Otherwise they must be many, and their kind must have an
-    outage now, or other tasks that have failed `_OFTEN` times.
+    one of them has failed in a recorded outage and awaits its retry. Otherwise they must be many, and their
+    kind must have an outage now, or other tasks that have failed `_OFTEN` times.
     """
     by_kind: defaultdict[str, list[ListedTask]] = defaultdict(list)
     for task in tasks:
@@ -153,9 +163,10 @@ def check_failing(
     found = []
     for kind, failed in by_kind.items():
         # a busy kind always has some tasks that succeed at their second attempt
-        outage, repeated = outages.get(kind, Outage()), sum(map(_fails_often, failed))
-        is_outage = len(failed) - repeated >= MANY_FAILURES and (repeated or outage.is_current)
-        is_aftermath = any(_has_failed_by(histories[task.id], outage.at) for task in failed)
+        known, repeated = failures.get(kind, KindFailures()), sum(map(_fails_often, failed))
+        is_outage = len(failed) - repeated >= MANY_FAILURES and (repeated or known.is_outage)
+        waiting = (histories[task.id] for task in failed if task.state is State.RETRY)
+        is_aftermath = any(_has_failed_by(history, known.outage_at) for history in waiting)
         for pattern, alike in by_cause((pattern_of(task), task) for task in failed):
             if often := [task for task in alike if _fails_often(task)]:
                 found.append(_of_retries("failing", pattern, often, is_error=kind not in adapted))
@@ -166,21 +177,21 @@ def check_failing(
 
 
 def check_unread_outages(
-    queue: str, outages: Mapping[str, Outage], found: Iterable[Finding]
+    queue: str, failures: Mapping[str, KindFailures], found: Iterable[Finding]
 ) -> list[Finding]:
     """Returns a finding for each kind that the daemons see failing, although none of its tasks was found."""
-    known = {kind for finding in found for kind in finding.kinds}
+    reported = {kind for finding in found for kind in finding.kinds}
     return [
         Finding(
             "retrying",
-            f"{counted(outage.failures, 'attempt')} of kind {kind!r} failed in the last {span(RECENT_S)}",
+            f"{counted(known.attempts, 'attempt')} of kind {kind!r} failed in the last {span(RECENT_S)}",
             "to see the errors: " + command("task errors", queue),
             is_error=False,
             kinds=(kind,),
-            count=outage.failures,
+            count=known.attempts,
         )
-        for kind, outage in outages.items()
-        if outage.is_current and outage.failures >= MANY_FAILURES and kind not in known
+        for kind, known in failures.items()
+        if known.is_outage and known.attempts >= MANY_FAILURES and kind not in reported
     ]
 
 
@@ -189,7 +200,7 @@ def _fails_often(task: ListedTask) -> bool:
 
 
 def _has_failed_by(history: History, at: float) -> bool:
-    return bool(history.attempts) and history.attempts[-1].at <= at + _CLOCKS_S
+    return bool(history.attempts) and history.attempts[0].at <= at + _CLOCKS_S
 
 
 def _of_retries(code: str, pattern: ErrorPattern, tasks: Sequence[ListedTask], *, is_error: bool) -> Finding:

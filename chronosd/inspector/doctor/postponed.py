@@ -25,12 +25,12 @@ def check_postponed(
     by_kind: defaultdict[str, list[tuple[float, ListedTask]]] = defaultdict(list)
     for task in tasks:
         is_candidate = task.last_err and task.unknown_since is None
-        if is_candidate and (postponed_s := _postponed_s(task, histories[task.id])) > limit_s:
+        if is_candidate and (postponed_s := postponed_for(histories[task.id], task.enqueued_at)) > limit_s:
             by_kind[task.kind].append((postponed_s, task))
     return [_finding(found) for found in by_kind.values() if len(found) >= MANY_FAILURES]
 
 
-def _postponed_s(task: ListedTask, history: History) -> float:
+def postponed_for(history: History, enqueued_at: float | None) -> float:
     """Returns the seconds that a task has spent in its current series of postponements.
 
     Returns 0 if its most recent attempt was not postponed.
@@ -42,9 +42,9 @@ def _postponed_s(task: ListedTask, history: History) -> float:
     if not latest:
         return 0.0
     stored_s = latest[0].at - latest[-1].at
-    if len(latest) < MAX_ATTEMPTS or task.enqueued_at is None:
+    if len(latest) < MAX_ATTEMPTS or enqueued_at is None:
         return stored_s
-    age_s = latest[0].at - task.enqueued_at
+    age_s = latest[0].at - enqueued_at
     if free_starts < MAX_ATTEMPTS:
         return age_s
     return min(age_s, stored_s * (free_starts - 1) / (MAX_ATTEMPTS - 1))

@@ -9,7 +9,7 @@ from pathlib import Path
 import orjson
 import pytest
 
-from chronosd.broker.admin.daemons import AwaitedTask, Daemon, DaemonKind
+from chronosd.broker.admin.daemons import AwaitedTask, Daemon, DaemonKind, Incidents, Skip
 from chronosd.broker.admin.outages import note_outages
 from chronosd.broker.tasks.attempts import TaskAttempt
 from chronosd.codes import CODES
@@ -18,8 +18,9 @@ from chronosd.inspector.alerts.selection import shared_sightings, unread_alerts
 from chronosd.inspector.alerts.state import Alert, AlertState, Entry
 from chronosd.inspector.alerts.store import Shared, take_alerts
 from chronosd.inspector.doctor.examine import examine
-from chronosd.inspector.doctor.failures import Outage
+from chronosd.inspector.doctor.failures import KindFailures
 from chronosd.inspector.doctor.finding import Expected, Finding, problems
+from chronosd.inspector.doctor.schedules import check_blocked_schedules
 from chronosd.inspector.doctor.tasks import _decisions, check_tasks, recent_dead_letters
 from chronosd.task import State
 from tests.support.queues.backlog import add_backlog
@@ -221,15 +222,50 @@ def put_behind_sleepers(bench, sleepers, *ids, **changes):
         pipeline.execute()
 
 
-def test_a_failing_task_is_found_behind_sleeping_tasks(bench):
+@pytest.mark.parametrize(("failures", "counts"), [({"mail:send": KindFailures(attempts=1)}, [1]), ({}, [])])
+def test_a_failing_task_is_sought_behind_sleeping_tasks_only_if_a_daemon_has_seen_a_failure(
+    bench, failures, counts
+):
     put_behind_sleepers(bench, 900, "failing", retried=5)
-    assert [found.count for found in examined(bench, "failing")] == [1]
+    assert [
+        found.count for found in bench.runner.drive(check_tasks(bench.queue, Expected(), failures))
+    ] == counts
+
+
+def test_a_kind_without_a_handler_is_found_behind_failing_tasks(bench):
+    put_in(bench, State.RETRY, *(f"t{number}" for number in range(120)), retried=5, last_err="OSError: down")
+    put_in(bench, State.RETRY, "unknown", kind="renamed", last_err="no handler")
+    bench.redis.hset(bench.queue.task("unknown"), "unknown_since", time.time() - 310)
+    assert [found.kinds for found in examined(bench, "unknown-kind")] == [("renamed",)]
+
+
+def test_the_running_retries_of_an_outage_that_is_over_are_no_problem(bench):
+    kinds = [DaemonKind("q", "mail:send", 8, 8, is_failing=True)]
+    bench.runner.run_many(note_outages(bench.namespace, kinds, time.time()))
+    put_in(bench, State.ACTIVE, "a", retried=1, last_err="OSError: down")
+    store_attempts(bench, "a", ["failed"], time.time() - 60)
+    assert examined(bench, "retrying") == []
+
+
+def test_a_problem_that_one_pass_has_seen_does_not_confirm_itself(bench):
+    put_in(bench, State.ACTIVE, "a", retried=1, last_err="OSError: down")
+    state = AlertState([Entry(Alert("schedule-blocked", "q", sample="a"), 0)])
+    assert bench.runner.drive(unread_alerts(bench.namespace, state, [])) == []
+
+
+def test_a_unique_schedule_is_blocked_from_its_tasks_first_failure_and_not_from_its_start(bench):
+    put_in(bench, State.RETRY, "a", retried=1, last_err="OSError: down")
+    bench.redis.hset(bench.queue.task("a"), "enqueued_at", int(time.time() - 86_400) * 1000)
+    store_attempts(bench, "a", ["failed"], time.time() - 4)
+    daemon = Daemon("a-1", incidents=Incidents(skips=(Skip("sync", "q", "a"),)))
+    (found,) = bench.runner.drive(check_blocked_schedules(bench.queue, [daemon]))
+    assert 4 <= found.waited_s < 3600
 
 
 @pytest.mark.parametrize(("sleepers", "counted"), [(5000, "5 tasks have failed"), (10_100, "7 attempts")])
 def test_the_search_goes_further_in_an_outage_and_then_relies_on_the_counters(bench, sleepers, counted):
     put_behind_sleepers(bench, sleepers, *"abcde", retried=1)
-    (found,) = bench.runner.drive(check_tasks(bench.queue, Expected(), {"mail:send": Outage(True, 7)}))
+    (found,) = bench.runner.drive(check_tasks(bench.queue, Expected(), {"mail:send": KindFailures(True, 7)}))
     assert (found.code, counted in found.problem) == ("retrying", True)
 
 
@@ -297,11 +333,7 @@ def test_a_finding_hides_another_only_if_it_is_reported_itself(bench):
         if not alone[code] | alone[other] <= reported(code, other)
     }
     assert all(alone[code] and alone[other] and reported(code, other) for code, other in hidden)
-    assert hidden == {
-        ("behind", "key-paused"),
-        ("blocked-workflow", "new-dead-letters"),
-        ("blocked-workflow", "poison"),
-    }
+    assert hidden == {("behind", "key-paused")}
 
 
 @pytest.mark.parametrize(("count", "delay_s"), [(49, 300), (50, 0)])

@@ -74,7 +74,8 @@ def test_one_expired_task_that_blocks_a_chain(watched, chat, client, inspector):
     client.enqueue_chain(Chain().then("ping", {"fails": False}, expires=1).then("ping", {"fails": False}))
     (task,) = inspector.list_tasks("default", State.PENDING).tasks
     wait_until(lambda: inspector.server_time() > task.expires_at)
-    hear(watched(), chat, "New blocked-workflow")
+    client.enqueue("pay", {"token": ""})
+    hear(watched(), chat, "New blocked-workflow", "New new-dead-letters")
 
 
 def test_a_failed_task_that_blocks_a_chain_is_one_message(watched, chat, client, inspector):
