@@ -118,11 +118,12 @@ def join_transaction(client: Client, call: Call) -> TaskInfo:
     # Later tasks of a key would overtake a row that waits for the relay.
     _check(client, task.draft, needs_redis=bool(flow and flow.key))
     try:
-        write(client, DEFAULT_DB_ALIAS, task)
+        batch = write(client, DEFAULT_DB_ALIAS, task)
     except DatabaseError as error:
         error.add_note("enqueue writes to the transaction's outbox; using(transaction=False) sends at once")
         raise
-    _JoinedTask(task.draft, aliases, send=None).register()  # `write` has arranged the send
+    _JoinedTask(task.draft, aliases, send=None).register()  # the batch sends it
+    batch.later_callbacks += 1
     return task
 
 

@@ -130,6 +130,25 @@ def test_a_task_takes_effect_at_the_commit_without_an_outbox(run, settings, outb
     run(COMMIT_AND_ROLLBACK + "assert rows() == 0" * bool(outboxes), settings, outboxes)
 
 
+def test_consecutive_tasks_are_sent_together_and_keep_their_fate_and_order(run):
+    run("""
+        from chronosd.contrib.django import enqueue_on_commit
+
+        sizes, send = [], type(client.core).send_committed
+        type(client.core).send_committed = lambda core, tasks: [sizes.append(len(tasks)), send(core, tasks)]
+        with atomic():
+            ship.enqueue("a"), enqueue_on_commit(client, ship.bind("b")), ship.enqueue("c")
+            with raises(KeyError, ""), atomic():
+                ship.enqueue("rolled back")
+                raise KeyError
+            transaction.on_commit(lambda: ship.enqueue("callback"))
+            ship.enqueue("d"), ship.enqueue("e")
+        with atomic():
+            ship.enqueue("f")
+        assert (sizes, sent()) == ([3, 2, 1], ["a", "b", "c", "callback", "d", "e", "f"])
+    """)
+
+
 @on_both
 def test_a_request_with_two_databases_sends_its_task_after_both_commits(run):
     run(
