@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures what large values cost, also in other checkouts. The figures are ratios of CPU time, unless noted.
+"""Measures what large values and many waits cost, also in other checkouts, mostly as ratios of CPU time.
 
     python -m tests.bench.values [CHECKOUT...] [--only GROUP...]
 
