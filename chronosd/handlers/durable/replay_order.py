@@ -24,7 +24,8 @@ import heapq
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final, Literal, NamedTuple
 
 from chronosd.broker.tasks.steps import FORGOTTEN, note_field
@@ -155,6 +156,7 @@ class ReplayOrder:
         self._numbers = sorted(self._pending)
         """A heap of the turn numbers whose outcomes are yet to be delivered, plus some stale numbers."""
         self._waiting: set[Turn] = set()
+        self._to_be_cancelled: set[Branch] = set()
         self._unfinished: dict[str, Turn] = {}
         self._begun = self._ended = 0
         """How many steps and waits have begun, and ended, in the branches that the handler has started."""
@@ -267,6 +269,17 @@ class ReplayOrder:
         self._count_down(_GAP)
         self._advance()
 
+    @contextmanager
+    def expecting_cancellation(self) -> Iterator[None]:
+        """Returns a context in which the current branch only waits to be cancelled, as it was before."""
+        branch = asyncio.current_task()
+        assert branch is not None
+        self._to_be_cancelled.add(branch)
+        try:
+            yield
+        finally:
+            self._to_be_cancelled.discard(branch)
+
     def _repeat_without_waiting(self, turn: Turn) -> None:
         """Ends the attempt and runs the task again. Later attempts do not wait for missing turns.
 
@@ -346,7 +359,8 @@ class ReplayOrder:
             self._pass_over(is_overdue=True)
             return
         # A running step may hold the lock that the missing call needs.
-        is_working = self._suspension.count_running() > len(self._waiting)
+        stuck = self._stuck_until_cancelled()
+        is_working = self._suspension.count_running() > len(self._waiting) + len(stuck)
         if late_s >= (GRACE_S if is_working else self._grace_s):
             self._grace_s = 0.0  # otherwise a heartbeat would delay each missing turn
             if is_working:  # and so would a long step
@@ -357,7 +371,7 @@ class ReplayOrder:
             self._schedule(POLL_S[0], self._watch, before_s, began_at, poll_s, None)
             return
         snapshot = self._suspension.snapshot(
-            self._task, [turn.branch for turn in self._waiting if turn.branch]
+            self._task, [*stuck, *(turn.branch for turn in self._waiting if turn.branch)]
         )
         is_idle = not snapshot.busy()
         if any(self.waited_s >= _SHARE_OF_WAIT * timeout_s for timeout_s in snapshot.wait_timeouts()):
@@ -369,6 +383,16 @@ class ReplayOrder:
         else:
             poll_s = min(2 * poll_s, POLL_S[1])
             self._schedule(poll_s, self._watch, before_s, began_at, poll_s, snapshot if is_idle else None)
+
+    def _stuck_until_cancelled(self) -> Collection[Branch]:
+        """Returns the branches that cannot reach the missing wait, because only another branch cancels them.
+
+        In a ``TaskGroup``, that takes the very error that is held back. A time limit needs no other branch.
+        """
+        if not self._to_be_cancelled or self._first() not in self._wait_turns.values():
+            return ()
+        snapshot = self._suspension.snapshot(self._task, self._to_be_cancelled)
+        return () if snapshot.time_limits() or snapshot.wait_timeouts() else self._to_be_cancelled
 
     def _may_get_lock(self, snapshot: Snapshot) -> bool:
         """Whether a blocked branch may still get its lock, because an unrelated asyncio task can release it.

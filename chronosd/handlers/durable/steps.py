@@ -164,6 +164,7 @@ class Steps:
             with spans.of_step(step.name):
                 return self.call(step.name, step.func, step.args, step.kwargs)
         except Exception as error:
+            self.ledger.postpone_if_rate_limited(call, error)
             was_noted = self.ledger.end_running(step.name)
             if (raw := self._encoded_error(call, error, step, None)) and self._store is not None:
                 self._store.store_from_thread(call.field, raw)
@@ -221,6 +222,7 @@ class Steps:
                 value = self.call(step.name, step.func, step.args, step.kwargs)
                 return await value if inspect.isawaitable(value) else value
         except Exception as error:
+            self.ledger.postpone_if_rate_limited(turn.call, error)
             was_noted = self.ledger.end_running(step.name)
             if (raw := self._encoded_error(turn.call, error, step, turn)) and self._store is not None:
                 await self._store.store(turn.call.field, raw)

@@ -28,7 +28,7 @@ def seeds(request):
 
 def few_and_many(few, many):
     cases = [
-        pytest.param((7010, few), id="few"),
+        pytest.param((7000, few), id="few"),
         pytest.param((8000, many), id="many", marks=pytest.mark.slow),
     ]
     return pytest.mark.parametrize("seeds", cases, indirect=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -374,6 +374,10 @@ NOW = 784111777 - 120
         ("Sun Nov  6 08:49:37 1994", 120),
         ("Sun, 06 Nov 1994 09:49:37 +0100", 120),
         ("Sat, 05 Nov 1994 08:49:37 GMT", 1),
+        (b"120", 120),
+        (b"Sun, 06 Nov 1994 08:49:37 GMT", 120),
+        (datetime.fromisoformat("1994-11-06T09:49:37+01:00"), 120),
+        (timedelta(seconds=-5), 1),
         ("0", 1),
         (-5, 1),
         (None, 30),
@@ -400,3 +404,9 @@ def test_a_group_holds_the_queue_only_for_the_delays_of_rate_limited() -> None:
     outcome = from_exception(ExceptionGroup("", [RateLimited(5), RateLimited(9), RetryIn(600, charge=False)]))
     assert isinstance(outcome, Postponed)
     assert (outcome.delay_s, outcome.hold_s, outcome.charge) == (600, 9, False)
+
+
+def test_a_group_with_another_error_fails_and_holds_the_queue() -> None:
+    outcome = from_exception(ExceptionGroup("", [RateLimited(5), ValueError()]))
+    assert isinstance(outcome, Failed)
+    assert outcome.hold_s == 5

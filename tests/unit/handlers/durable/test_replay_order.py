@@ -9,7 +9,8 @@ from contextvars import Context
 import pytest
 
 from chronosd import current_task
-from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN, is_note_field
+from chronosd.broker.keys import Field
+from chronosd.broker.tasks.steps import ASLEEP_NOTE, FORGOTTEN, Wait, is_note_field
 from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.handlers.durable import replay_order
 from chronosd.handlers.durable.suspension import Suspension
@@ -479,3 +480,31 @@ def test_a_cancelled_step_is_not_called_while_the_replay_waits_for_a_late_branch
 
     monkeypatch.setattr("chronosd.handlers.durable.ledger.GRACE_S", 0.01)
     assert (Attempts(handler).until_awake(), len(calls)) == (Succeeded(), 1)
+
+
+@pytest.mark.parametrize("has_time_limit", [False, True])
+def test_a_cancelled_step_delays_a_replayed_error_only_for_its_time_limit(monkeypatch, has_time_limit):
+    """The error waits for the replay to reach the open child, which only a time limit can let it do."""
+
+    async def hotel():
+        async with asyncio.timeout(600) if has_time_limit else contextlib.nullcontext():
+            await current_task().step("hotel", asyncio.Event().wait)
+
+    async def trip(task):
+        with contextlib.suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(hotel())
+                group.create_task(Shop("a", failing="a").step("a"))
+        await task.sleep("pause", 0.001)
+
+    def recording(order, *, is_overdue):
+        overdue.append(is_overdue)
+        pass_over(order, is_overdue=is_overdue)
+
+    overdue, pass_over = [], replay_order.ReplayOrder._pass_over
+    monkeypatch.setattr(replay_order.ReplayOrder, "_pass_over", recording)
+    monkeypatch.setattr(replay_order, "GRACE_S", 0.05 if has_time_limit else replay_order.GRACE_S)
+    attempts = Attempts(trip)
+    assert isinstance(attempts.one(), Sleeping)
+    attempts.fields[Field.STEP + "notify"] = Wait(child="id").encode()
+    assert (attempts.one(), overdue) == (Succeeded(), [has_time_limit])
