@@ -20,10 +20,12 @@ from chronosd.config.load import parse
 from chronosd.errors import ErrorClass
 from chronosd.ipc.board import Board, Cell
 from chronosd.ipc.link import Link, WorkerSpec
+from chronosd.supervisor.control.publisher import _of_queue, _of_queues
 from chronosd.supervisor.maintenance.burst import Burst
 from chronosd.supervisor.maintenance.cancellations import Cancellations
 from chronosd.supervisor.maintenance.limits import Limits
 from chronosd.supervisor.maintenance.loop import PassResult, Work
+from chronosd.supervisor.maintenance.queue_metrics import QueueMetrics, Unserved
 from chronosd.supervisor.maintenance.queues import Pauses
 from chronosd.supervisor.processes.fork import Child
 from chronosd.supervisor.processes.stacks import Stacks
@@ -119,6 +121,17 @@ def test_a_queue_of_the_next_configuration_is_not_known_before_it_was_asked_abou
     assert pauses.known == {"mail"}
     once(runner, pauses)
     assert pauses.known == {"mail", "new"}
+
+
+def test_the_hold_of_a_sleeping_queue_is_exported_until_it_ends(
+    runner: SyncRunner, ns: Namespace, redis
+) -> None:
+    metrics = QueueMetrics(ns, ["mail"], True, Unserved(), is_unchanged=lambda *_: True)
+    redis.set(ns.queue("mail").held, 1, ex=600)
+    for expected in (1, 0):
+        once(runner, metrics)
+        assert _of_queues([*map(_of_queue, metrics.queues)])["chronos_queue_held"] == [["mail", expected]]
+        redis.delete(ns.queue("mail").held)
 
 
 def test_a_burst_does_not_wait_for_what_is_paused(runner: SyncRunner, ns: Namespace, client: Client) -> None:
