@@ -112,3 +112,15 @@ def test_a_held_backlog_is_not_polled_for_offers(daemon, client, redis, redis_ur
         wait_until(lambda: count("PTTL", queue.held) >= 8, what="four visits of the forwarder")
         # Both the count of startable tasks and the maintenance of the index read the group.
         assert count("XINFO", queue.stream) < 15
+
+
+def test_a_burst_waits_for_a_short_hold_and_reports_a_long_one(daemon, client, inspector):
+    one = daemon(handlers=HANDLERS, config=CONFIG, queues={"crm": 1, "slow": 1}, workers=1, concurrency=1)
+    short = {client.enqueue("push", {"url": url}, queue="crm").id for url in ("2", "", "")}
+    client.enqueue("push", {"url": "1800"}, queue="slow")
+    ended = one.run_command("run", "--burst")
+    assert ended.returncode == 0
+    assert [client.status(task_id).state for task_id in short] == [None] * 3
+    assert inspector.queue_stats("slow").retry == 1
+    (warning,) = [line for line in (ended.stdout + ended.stderr).splitlines() if "next run" in line]
+    assert "slow" in warning

@@ -36,7 +36,7 @@ def test_no_task_starts_during_a_hold_and_the_order_is_kept(q, bench, ids, limit
     assert bench.run(has_key_limits([q.queue])) == [True]
     assert bench.run(count_startable(q.queue, limit or Limit())) == 0
     assert bench.run(count_startable_by_keys(q.queue)) == 0
-    assert bench.run(server.backlog(q.queue)) == 1, "only the running task keeps --burst from exiting"
+    assert bench.run(server.backlog(q.queue)) == 1, "only the running task counts"
     assert bench.run(end_hold(q.queue))
     assert bench.run(has_key_limits([q.queue])) == [False]
     assert q.fetch(limit=limit) == ids[1:]
