@@ -10,7 +10,7 @@ from typing import Any
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.steps import is_error_field
 from chronosd.handlers.durable.steps import Steps
-from chronosd.handlers.outcome import Outcome, Rejected, Sleeping, Succeeded
+from chronosd.handlers.outcome import Outcome, Postponed, Rejected, Sleeping, Succeeded, Unsupported
 from chronosd.testing.clients import AsyncRecordingClient, RecordingClient
 from chronosd.values.payload import encode_args, stable_part
 
@@ -124,9 +124,12 @@ def _check_finished(whole: _Life, outcome: Outcome) -> None:
     # Runs that all break at the same line are equal, but prove nothing about the code after that line.
     if isinstance(outcome, Succeeded) or (isinstance(outcome, Rejected) and whole.stored):
         return
+    advice = "Check its arguments. If it needs the lifespan, use the fixture chronosd_inline, or pass state=."
+    if isinstance(outcome, Postponed) and not isinstance(outcome, Unsupported):
+        advice = "It has postponed itself. Make the service that it waits for succeed in this test."
     lines = [
         f"the handler does not finish even without an interruption: {outcome}",
-        "Check its arguments. If it needs the lifespan, use the fixture chronosd_inline, or pass state=.",
+        advice,
         getattr(outcome, "stack", ""),
     ]
     raise AssertionError("\n".join(filter(None, lines)))

@@ -168,6 +168,7 @@ CHANGES = (
     Change("use `alerts` with Apprise before 2.2"),
     Change('let "Ended" resolve incidents, or set their key in an alert URL'),
     Change("use `alerts`"),
+    Change("call `testing.run` under `chronosd_inline`"),
     Change("call `assert_idempotent` for a handler that does not finish"),
     Change("compare the whole of `status().to_json()`"),
     Change("rely on retries of a handler whose group exceeds 10,000 members"),

@@ -54,6 +54,16 @@ class FurtherTests(TestCase):
             welcome.enqueue(self.user)
         with self.assertRaisesRegex(InvalidTask, "'other' is not in DATABASES"):
             welcome.using(transaction="other").enqueue(1)
+
+class ClockTests(SignUpTests):
+    def test_the_client_of_the_page_has_the_settings_and_raises_errors(self):
+        from chronosd.testing import Clock
+        clock = self.enterContext(Clock(self.tasks))
+        welcome.using(delay="1h", queue="unserved").enqueue(0)
+        clock.advance("1h")
+        welcome.using(delay="1h").enqueue(0)
+        with self.assertRaises(User.DoesNotExist):
+            clock.advance("1h")
 """
 
 
@@ -124,7 +134,7 @@ def test_a_user_who_signs_up_is_welcomed_also_if_redis_is_down(site, proxy, tmp_
 
 def test_functions_run_in_the_transaction_of_a_test_case(site):
     site.append("shop/tests.py", FURTHER_TESTS)
-    assert "Ran 5 tests" in site.python("manage.py", "test")
+    assert "Ran 7 tests" in site.python("manage.py", "test")
 
 
 def test_functions_are_found_however_they_are_declared_and_the_settings_name_the_file(daemon):

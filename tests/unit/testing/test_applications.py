@@ -173,7 +173,7 @@ THROUGH_TIME = """
         chronosd_clock.advance("3d", schedules=["nightly"])
         assert reports == [date(2027, 3, 26), date(2027, 3, 27), date(2027, 3, 28)]
 
-    @pytest.mark.time_machine(datetime(2020, 2, 2, tzinfo=UTC), tick=False)
+    @pytest.mark.time_machine(datetime(2020, 2, 2, tzinfo=UTC))
     def test_a_marker_sets_the_start(chronosd_clock):
         chronosd_clock.advance("1d")
         assert datetime.now(UTC) == datetime(2020, 2, 3, tzinfo=UTC)

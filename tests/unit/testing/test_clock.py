@@ -13,6 +13,7 @@ from chronosd import (
     Chain,
     Group,
     RateLimited,
+    ResultTimeout,
     RetryIn,
     Signal,
     SignalTooLate,
@@ -125,6 +126,13 @@ def test_retry_in_uses_up_the_retries(clock, runs):
     with pytest.raises(RetryIn, match="not ready"):
         clock.advance("1h")
     assert runs == [(0, 0), (1, 60), (2, 120)]
+
+
+def test_the_result_of_a_task_that_awaits_its_retry_shows_the_error_and_the_remedy(clock, note):
+    task = note.enqueue("down", fails=True)
+    with pytest.raises(ResultTimeout, match=r"ValueError: down.*due in 10s.*advance") as raised:
+        task.result()
+    assert isinstance(raised.value.__cause__, ValueError)
 
 
 def test_rate_limited_uses_no_retry_and_holds_no_other_task(clock, note, runs):

@@ -186,5 +186,13 @@ def test_assert_idempotent_fails_for_a_handler_that_does_not_finish(args):
         assert_idempotent(chronosd.handler("ship")(_ship), args)
 
 
+def test_assert_idempotent_says_what_to_do_about_a_postponement():
+    def poll():
+        raise chronosd.RetryIn("1m", charge=False)
+
+    with pytest.raises(AssertionError, match="It has postponed itself"):
+        assert_idempotent(chronosd.handler("poll")(poll).bind())
+
+
 def test_assert_idempotent_accepts_a_rejection_after_a_step():
     assert_idempotent(chronosd.handler("ship")(_ship).bind(7, "after a step"))
