@@ -7,6 +7,7 @@ objects   enqueues 5,000 models or dataclasses, or encodes them as a result / py
 digests   enqueues 10,000 dicts with `unique` or `debounce` / without
 history   a worker with 1 kB of arguments and the history that `init` writes / without a history
 atomic    enqueues inside Django's `atomic` on SQLite, with the commit / outside; and the heap's peak
+waits     a gather of 100 subtasks / a Group; the status of a large task / a small one; waiting for a group
 small     checks and encodes small arguments / the standard library's dumps and loads of two scalars
 
 Up to 1.3.0, an enqueue inside `atomic` is sent at once.
@@ -24,12 +25,12 @@ from pathlib import Path
 from tests.support.paths import CHECKOUT
 
 CODE = Path(__file__).with_name("value_code")
-GROUPS = ("objects", "digests", "history", "atomic", "small")
+GROUPS = ("objects", "digests", "history", "atomic", "waits", "small")
 
 
 def measure(checkout: Path, group: str) -> dict[str, float]:
     """Runs one group of measurements with the package of a checkout, and returns its figures by name."""
-    words = [sys.executable, str(CODE / "large_values.py"), group]
+    words = [sys.executable, str(CODE / ("waits.py" if group == "waits" else "large_values.py")), group]
     found = json.loads(subprocess.check_output(words, env=os.environ | {"PYTHONPATH": str(checkout)}))
     if not Path(found["package"]).is_relative_to(checkout):
         sys.exit(f"{checkout} is no checkout of chronosd: the measurement ran {found['package']}")

@@ -19,6 +19,7 @@ from statistics import median
 from typing import Any
 
 from pydantic import BaseModel, TypeAdapter
+from redis import Redis
 
 import chronosd
 from chronosd import Client, Inspector, Kind, handler
@@ -220,6 +221,11 @@ def atomic(harness: Harness, client: Client) -> Figures:
     )
     one, hundred = partial(transaction.atomic(enqueue), 1), range(100)
     yield "one enqueue per atomic / plain", ratio(lambda: [one() for _ in hundred], partial(enqueue, 100))
+    with Redis.from_url(harness.server.url) as redis:
+        before = redis.info("commandstats")["cmdstat_evalsha"]["calls"]
+        transaction.atomic(enqueue)(ROWS)
+        scripts = redis.info("commandstats")["cmdstat_evalsha"]["calls"] - before
+    yield f"{ROWS:,} calls in atomic, scripts sent", scripts
     tracemalloc.start()
     transaction.atomic(enqueue)(CALLS)
     yield f"{CALLS:,} calls in atomic, MB", tracemalloc.get_traced_memory()[1] / 1e6
