@@ -3,6 +3,11 @@
 A deployment is a start, or a successful reload or rolling restart, of any daemon. Its two *sides* are the
 history's points since the previous deployment, and those until the next, so each side has one version of the
 code. The points in which it took place have both versions, and belong to neither side.
+
+The tests of significance mark at most about 2% of unchanged kinds for the run time, and 2% for failures. They
+can miss a change if there are few attempts. Take a kind whose slowest 1% of attempts last at least ten times
+as long as its median, and double its run time. With 20 attempts on each side, the change is found in 4 or 5
+of 10 cases. With 100 attempts, it is found in 9 of 10.
 """
 
 from __future__ import annotations

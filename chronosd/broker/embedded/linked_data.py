@@ -12,6 +12,10 @@ moved:
   itself.
 - The *next manifest*. Redis and Valkey write each manifest into this file and then rename it, before they use
   a new increment. The server itself thus tells the moved directory of a rewrite, even if its owner is killed.
+
+A start in the moved directory makes the other directory outdated. The moved directory becomes outdated at the
+next such deployment, or when a later daemon's server rewrites its append-only file, which Redis 8 does at any
+restart.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 If a member without ``acks_late`` is lost after it has stored its result, its next attempt sends the chord's
 callback, unless the callback is queued or has run. To record that it has run, the callback's message gets the
 property ``chronosd_callback_of``, and its attempt ends by setting the group's key ``.ran`` in the backend.
+
+That key takes about 120 bytes, and stays for a day, regardless of ``result_expires`` and ``forget``. With
+Celery 5.7, the next attempt first waits until the dead worker's claim on the callback has expired, by default
+for up to 21 s.
 """
 
 from __future__ import annotations

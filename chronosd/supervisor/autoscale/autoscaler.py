@@ -1,4 +1,9 @@
-"""Measures the pools that have ``min_workers``, and resizes them by the rule in ``demand``."""
+"""Measures the pools that have ``min_workers``, and resizes them by the rule in ``demand``.
+
+The size does not change during a reload or an outage of Redis, and a quiet daemon does not grow. If a new
+worker cannot load, it counts as missing and is restarted, and the pool keeps its size meanwhile. A reload
+omits that worker and any later ones, but keeps at least ``min_workers``.
+"""
 
 from __future__ import annotations
 

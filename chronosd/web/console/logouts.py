@@ -2,6 +2,8 @@
 
 The process keeps a copy of the ended sessions, and each request merges it with the set in Redis. That also
 restores the set after a loss of data. While Redis is down, the copy decides, so the console stays usable.
+
+A process that has not yet read the set accepts only sessions that began after it loaded the console.
 """
 
 from __future__ import annotations
