@@ -272,7 +272,7 @@ def test_the_handler_in_retries_ends_as_its_comments_say() -> None:
     fetch = names["fetch"]
     assert run(fetch.bind("200")) == Succeeded(b'"hello"')
     assert run(fetch.bind("404")) == Rejected("there is no such page")
-    assert run(fetch.bind("429")) == Postponed(600.0, False, "too many requests")
+    assert run(fetch.bind("202")) == Postponed(600.0, False, "not ready")
     assert "status 500" in run(fetch.bind("500")).error  # type: ignore[union-attr]
 
 
