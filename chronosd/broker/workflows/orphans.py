@@ -2,6 +2,11 @@
 
 lua/parts/orphans.lua marks such a child, and only a marked child is cancelled. A missing parent proves
 nothing: it may have handled the child's failure, and an operator may be rerunning the dead letters.
+
+A parent that completes, or is cancelled, deleted or restarted, marks the children in its open waits, and a
+daemon cancels them unless an operator has rerun them since. A parent that fails keeps its children, because
+it may be rerun. chronos-go marks nothing, and neither does a new task that replaces a dead letter of the same
+id: those children run to their end.
 """
 
 from __future__ import annotations

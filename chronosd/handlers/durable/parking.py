@@ -6,6 +6,10 @@ instead would leave the branches of a ``TaskGroup`` running.
 
 The branches of a task that has to clean up are parked in the same way. Its handler is then cancelled, but the
 attempt is not frozen.
+
+One branch may reach a wait while another branch is in plain code. If nothing awaits that other branch, as
+with a heartbeat, the attempt ends within 5 s, with a warning. The branch is cancelled if a local variable of
+the handler refers to its asyncio task, and otherwise keeps running.
 """
 
 from __future__ import annotations

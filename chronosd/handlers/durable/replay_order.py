@@ -15,6 +15,14 @@ has reached that wait, and nothing would stop the child.
 The handler's time limits keep running while an outcome waits for a missing turn. If a limit cancels the call,
 the handler must not mistake that for the call's outcome. The attempt therefore ends, and later attempts do
 not wait for missing turns.
+
+The other branches wait for a late branch at most 5 s at a time, and at most a tenth of the task's ``timeout``
+in total.
+
+If a step's function runs a child and lets its ``TaskFailed`` pass, only the child's failure is stored, and
+every replay calls the function again. If the function awaits anything after that failure, as at the exit of
+``async with``, the step may end in a different order, without a warning. Catch the error within the step, or
+call ``task.run`` outside it.
 """
 
 from __future__ import annotations

@@ -16,4 +16,7 @@ monitor that passes those figures to the rule while tasks run::
     proc, alarm access to /proc, and the monitors' timer
 
 ``cycle`` and ``start`` ask the governor, and ``held_tasks`` manages the tasks that it holds back.
+
+An in-process ``Worker`` leaves the allocator alone, and does not know what other processes have reserved. It
+cannot tell your application's allocations from those of the running tasks, and counts them all for the tasks.
 """

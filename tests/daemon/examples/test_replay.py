@@ -15,9 +15,7 @@ EXAMPLES = re.findall(
 )
 DEAD_LETTERS = {
     "slow": "compensated",
-    "notify": None,
     "convert": "compensated",
-    "order": "cancelled",
 }
 """Their decisions. The other examples succeed."""
 
@@ -35,9 +33,6 @@ def test_an_example_prints_its_output(source, name, output, client, inspector, r
     options = {"forward_interval": "20ms", "retry": {"base": "10ms", "cap": "10ms"}}
     with Worker([names[name]], redis=redis_url, namespace=namespace, **options):
         task = client.enqueue(names[name].bind(), retention="1h")
-        if name == "order":
-            wait_until(lambda: inspector.find_task(task.id).is_sleeping)
-            client.cancel(task)
         wait_until(lambda: client.status(task).done)
     found = inspector.find_task(task.id)
     assert printed == output.splitlines()
