@@ -20,7 +20,8 @@ class Attempts:
 
     is_lost, is_verified, may_replay, stopped_by = False, True, True, ""
 
-    def __init__(self, func, timeout_s=600.0, wakes_early=False):
+    def __init__(self, func, timeout_s=600.0, wakes_early=False, client=None):
+        self.client = client
         self.func, self.timeout_s, self.wakes_early = func, timeout_s, wakes_early
         self.fields = {}
         self.count = 0
@@ -50,7 +51,16 @@ class Attempts:
         stored = Steps(self.fields, self)
         if self.wakes_early:
             stored.ledger.suspension.wakes.awake_until = time.monotonic() + self.timeout_s / 2
-        return Task("id", "kind", "default", None, self.count, deadline_at=deadline_at, stored=stored)
+        return Task(
+            "id",
+            "kind",
+            "default",
+            None,
+            self.count,
+            deadline_at=deadline_at,
+            stored=stored,
+            client=self.client,
+        )
 
     def _ended(self, outcome):
         self.fields |= getattr(outcome, "fields", {})

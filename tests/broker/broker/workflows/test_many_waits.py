@@ -1,12 +1,16 @@
 """A parent with more than eight open waits wakes late for a child's success, and at once for all else."""
 
+import asyncio
+
 import pytest
 
 from chronosd import Chain, State
 from chronosd.broker import server
 from chronosd.broker.tasks.steps import Wait
 from chronosd.handlers.outcome import Sleeping
+from chronosd.testing import RecordingClient
 from tests.support.queues.sleepers import Gatherer
+from tests.support.rigs.attempts import Attempts
 
 in_either_queue = pytest.mark.parametrize("queue", ["default", "children"])
 
@@ -85,3 +89,21 @@ def test_the_winner_of_a_race_wakes_it_at_once(flow):
     family.sleep(**{name: wait._replace(race="fastest") for name, wait in family.waits.items()})
     family.succeed()
     assert family.wakes_in_s is None
+
+
+def test_a_parent_that_wakes_late_counts_as_work_for_a_burst(flow):
+    family = Family(flow, 20, "children")
+    family.sleep()
+    assert flow.run(server.backlog(family.parent.queue)) == 0
+    family.succeed()
+    family.parent.state_after_checks()
+    assert flow.run(server.backlog(family.parent.queue)) == 1
+
+
+def test_a_parent_that_is_still_starting_children_wakes_at_once():
+    async def parent(task):
+        await asyncio.gather(*(task.run(f"child {number}", Chain().then("child")) for number in range(9)))
+
+    with RecordingClient() as client:
+        attempts = Attempts(parent, client=client)
+        assert [attempts.one().fields.get("awaits_left") for _ in range(2)] == [None, b"9"]
