@@ -213,7 +213,7 @@ class AlertState:
 
     def _note_absence(self, entry: Entry, present: Collection[Entry], now: float, urls: int) -> None:
         """Records that a pass has not found a problem, and ends the problem if it stays absent."""
-        # No "Ended" message is sent for a one-time event, or if the problem goes on unseen or in a later form.
+        # No "Ended" message is sent for an event, or if the problem goes on unseen or in a later form.
         entry.missed += 1
         entry.last_seen_at = entry.last_seen_at or now  # version 1.2 does not store it
         if entry.missed < ENDED_AFTER or (entry.is_recurring and now - entry.last_seen_at < _CALM_S):
@@ -226,10 +226,10 @@ class AlertState:
         if later_forms and not any(other.is_open for other in later_forms):
             return  # until the later form is reported, or is gone too
         row = row_of(entry.alert.code)
-        is_event = row.is_event or now - entry.first_seen_at >= row.lapses_s
-        if is_event and entry.untold and now - entry.at < _REPEAT_S:
+        is_silent = row.is_event or now - entry.first_seen_at >= row.lapses_s
+        if is_silent and entry.untold and now - entry.at < _REPEAT_S:
             return  # an event gets no "Ended" message, so those URLs would never learn of it
-        self._announce(entry, "Ended", now, 0 if later_forms or is_event else urls)
+        self._announce(entry, "Ended", now, 0 if later_forms or is_silent else urls)
 
     def _announce(self, entry: Entry, news: News, now: float, urls: int) -> None:
         name = entry.alert.name

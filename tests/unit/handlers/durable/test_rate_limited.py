@@ -179,8 +179,6 @@ def test_an_inline_task_continues_without_a_retry_or_cleans_up(is_cancelled, exp
 def test_the_running_steps_of_other_branches_finish_and_are_not_repeated():
     async def send_slowly():
         effects.append("other")
-        while "ship" not in effects:
-            await asyncio.sleep(0)
         await asyncio.sleep(0.05)
 
     async def order(task):
