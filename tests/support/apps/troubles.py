@@ -43,7 +43,7 @@ def poll():
     mark.touch()
     raise RetryIn(delay, "{SECRET}", charge=False)
 
-@handler("flaky", retry={{"base": "6h", "cap": "6h"}})
+@handler("flaky", retry={{"base": "6h", "cap": "6h", "jitter": 0}})
 def flaky(fails: bool = True):
     assert not fails
 
