@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
-from chronosd.broker.admin.daemons import RECENT_S, Daemon
-from chronosd.broker.admin.facts import ListedTask
+from chronosd.broker.admin.daemons import RECENT_S, Daemon, DaemonKind
+from chronosd.broker.admin.facts import ListedTask, TaskDetails
 from chronosd.broker.admin.inspect import list_tasks
 from chronosd.broker.commands import BATCH, Operation, number, redis_command, send
 from chronosd.broker.keys import Field, QueueKeys
@@ -53,6 +53,11 @@ class History(NamedTuple):
     attempts: Sequence[TaskAttempt] = ()
     free_starts: int = 0
 
+    @classmethod
+    def of(cls, task: TaskDetails) -> History:
+        """Returns the history of a task that has been read in full."""
+        return cls(task.attempts, number(task.fields.get(Field.FREE_STARTS)))
+
     @property
     def postponements(self) -> list[TaskAttempt]:
         """The attempts since the last one that was not postponed, newest first."""
@@ -70,9 +75,13 @@ def failing_kinds(daemons: Iterable[Daemon]) -> Collection[tuple[str, str]]:
     Each daemon's vote is weighted by its number of attempts of that kind.
     """
     votes: Counter[tuple[str, str]] = Counter()
-    for kind in (kind for daemon in daemons if daemon.state != "vanished" for kind in daemon.kinds):
+    for kind in _counted_kinds(daemons):
         votes[kind.queue, kind.kind] += max(kind.attempts, 1) if kind.is_failing else -kind.attempts
     return {pair for pair, vote in votes.items() if vote > 0}
+
+
+def _counted_kinds(daemons: Iterable[Daemon]) -> Iterator[DaemonKind]:
+    return (kind for daemon in daemons if daemon.state != "vanished" for kind in daemon.kinds)
 
 
 def failures_by_queue(
@@ -80,7 +89,7 @@ def failures_by_queue(
 ) -> dict[str, dict[str, KindFailures]]:
     """Returns the kinds that daemons see fail, or that are in the recorded ``outages``, by queue and kind."""
     attempts: Counter[tuple[str, str]] = Counter()
-    for kind in (kind for daemon in daemons if daemon.state != "vanished" for kind in daemon.kinds):
+    for kind in _counted_kinds(daemons):
         attempts[kind.queue, kind.kind] += max(kind.failures - kind.discarded, 0)
     current = failing_kinds(daemons)
     found: dict[str, dict[str, KindFailures]] = {}
