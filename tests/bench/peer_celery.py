@@ -97,8 +97,16 @@ def package_of(python):
     return subprocess.run(words, capture_output=True, text=True, check=True).stdout.strip()
 
 
-def run_trial(shape, package, *, aof):
-    python = environment("chronosd-celery-gevent", [*PACKAGES[OURS], *PACKAGES["celery"], "gevent"])
+def dependencies(baseline):
+    """The requirements of this chronosd, and of the one that the interpreter `baseline` has, if any."""
+    if not baseline:
+        return PACKAGES[OURS]
+    code = "from importlib.metadata import requires; print(*requires('chronosd'), sep='\\n')"
+    lines = subprocess.check_output([baseline, "-P", "-c", code], text=True).splitlines()
+    return [*PACKAGES[OURS], *(line for line in lines if "extra ==" not in line)]
+
+
+def run_trial(shape, python, package, *, aof):
     with tempfile.TemporaryDirectory(prefix="peers-") as metadata:
         write_metadata(Path(metadata))
         Path(metadata, "chronosd").symlink_to(package)
@@ -112,12 +120,13 @@ def measure(workload, peers, repeat, *, aof, scale=1, baseline=None):
     shape, workers = WORKLOADS[workload]
     shape = replace(shape, tasks=max(round(shape.tasks * scale), 20))
     rounds = defaultdict(lambda: defaultdict(list))
+    python = environment("chronosd-celery-gevent", [*dependencies(baseline), *PACKAGES["celery"], "gevent"])
     rows = {name: (name, chronosd.__path__[0]) for name in workers}
     if baseline:
         rows[BASELINE] = workers[0], package_of(baseline)
     for name, (worker, package) in [*rows.items()] * repeat:
         if worker.split()[0] in (OURS, *(peers or RIVALS)):
-            figures = run_trial(replace(shape, worker=worker), package, aof=aof)
+            figures = run_trial(replace(shape, worker=worker), python, package, aof=aof)
             for figure, value in figures.items():
                 rounds[figure][name].append(value)
             line = ", ".join(f"{figure} {value:,.1f}" for figure, value in figures.items())

@@ -11,7 +11,7 @@ from tests.bench import celery_costs
 from tests.bench.bytecodes import HANDLERS
 from tests.bench.celery_costs import burst, command_line, idle, memory, sending
 from tests.bench.celery_trial import Installation
-from tests.bench.peer_celery import package_of
+from tests.bench.peer_celery import dependencies, package_of
 from tests.bench.peer_costs import CONSOLE_PACKAGES, PACKAGES, write_metadata
 from tests.bench.peer_setup import OURS, environment, quietly
 from tests.support.paths import CHECKOUT
@@ -60,7 +60,7 @@ def parse_arguments() -> argparse.Namespace:
 def main() -> None:
     given = parse_arguments()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # the running trials then end and clean up
-    packages = [*PACKAGES[OURS], *CONSOLE_PACKAGES, *PACKAGES["celery"], "django"]
+    packages = [*dependencies(given.baseline), *CONSOLE_PACKAGES, *PACKAGES["celery"], "django"]
     python = given.python or environment("celery-costs", packages)
     subprocess.run([python, "-c", _PRINT_VERSIONS], check=True)
     with tempfile.TemporaryDirectory(prefix="costs-") as folder:
