@@ -491,3 +491,19 @@ async def slow_payer(task):
     except asyncio.CancelledError:
         await task.step("refund", note, f"{task.id}: refund")
         raise
+
+
+def _invoice(task):
+    note(f"{task.id}: invoice")
+    return {"due": date(2027, 3, 1), "lines": (Decimal("1.50"), b"%\xff")}
+
+
+def invoicer(task):
+    invoice = task.step("invoice", _invoice, task)
+    task.sleep("wait", "1h")
+    return repr(invoice)
+
+
+async def fan_out(task):
+    children = (task.run(f"child {number}", _child(task, number)) for number in range(task.args))
+    return await asyncio.gather(*children)
