@@ -4,8 +4,6 @@ README's links are relative to a checkout. Here they point to the manual's site,
 ``Documentation`` in ``[project.urls]``. Without an address, links become text and pictures are left out.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ The manual's page api.md decides which names are public; a test keeps that page 
 module writes one page for each of its sections, and is also the extension that prepares the docstrings.
 """
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ README.md becomes the front page, and its table of pages the navigation. The API
 docstrings: see api_reference.py. The search is that of search_worker.js. A broken link or anchor is an error.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Replaces the site's search worker with search_worker.js, which ranks as ``chronosd help`` does."""
 
-from __future__ import annotations
-
 import json
 from importlib.resources import files
 from pathlib import Path

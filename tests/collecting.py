@@ -1,7 +1,5 @@
 """Collects the tests quickly, and orders them so that the processes of xdist keep the processors busy."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib

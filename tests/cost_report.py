@@ -3,8 +3,6 @@
 It includes the test's daemons and servers. A shared fixture counts for the test that sets it up.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

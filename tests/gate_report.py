@@ -1,7 +1,5 @@
 """For ``.ci/run``: prints each failure at once, and records all outcomes for the gate's summary."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Where that is missing ``suites.py`` leaves them out, and the last line of the ru
 ``--leave-nothing-out``, which ``.ci/run`` sets, they run all the same, and fail.
 """
 
-from __future__ import annotations
-
 import functools
 import glob
 import importlib.util

@@ -1,7 +1,5 @@
 """Fails a unit test that starts a process or opens a connection without the marker ``integration``."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Iterator

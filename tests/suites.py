@@ -13,8 +13,6 @@ costly suite. ``--all`` or a path selects everything. Tests get these markers he
 Both suites contain only tests of the gate that need nothing more, and only quick unit tests.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

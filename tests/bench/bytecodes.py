@@ -11,8 +11,6 @@ The figures are medians.
 Exit code 1 if this checkout takes over 1 % more than the first of the others.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

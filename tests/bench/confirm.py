@@ -3,8 +3,6 @@
 python -m tests.bench.confirm
 """
 
-from __future__ import annotations
-
 import tempfile
 import time
 from pathlib import Path

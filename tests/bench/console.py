@@ -11,8 +11,6 @@ cost    CPU time of server and workers for 1,000 tasks: by turns with a browser 
         with a daemon that has no console. Exits 1 if it grows by more than 3 % (the median of the pairs).
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import shutil

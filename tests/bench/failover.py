@@ -9,8 +9,6 @@ It is lost late if it was enqueued more than a second after the sentinels or nod
 Exit code 1 if a confirmed task was lost, or any task was lost late.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

@@ -7,8 +7,6 @@ Prints what became of the tasks, how often each event was logged, and how much p
 Exit code 1 if an accepted task was lost, or if one ran twice and the log does not say why.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -7,8 +7,6 @@
 version. Scripts and commands are those that clients send, the producer's included.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import socket

@@ -15,8 +15,6 @@ one worker is killed. Its replacement takes a second to load. The ratio compares
 tasks with ``concurrency: auto`` and with 1.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import statistics

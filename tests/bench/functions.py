@@ -8,8 +8,6 @@ turns in the same process, so that a change in the machine's speed affects both.
 Exit code 1 if a function runs at less than 0.9 of the other's rate.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

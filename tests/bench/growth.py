@@ -19,8 +19,6 @@ two thirds, memory that rose by more than 4 MiB after the first round, a delayed
 three times as much among many queues.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -11,8 +11,6 @@ Exit code 1 if a record takes 300 bytes, a full history over 1.2 times max_size,
 if the rate falls below 0.7 of the rate without the key.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

@@ -8,8 +8,6 @@ settings. Commands are those that clients send, without the calls inside scripts
 a daemon with one queue and few tasks, also counts those calls.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import socket

@@ -19,8 +19,6 @@ A `Worker` takes up to 1.6 times the daemon's CPU time for an empty task, for re
 Exit code 1 if a start and stop take half a second, or a task costs more than 1.7 times the daemon's CPU time.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

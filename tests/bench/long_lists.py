@@ -7,8 +7,6 @@ Prints the time, and the CPU time of this process and of the server: for the bri
 and `task ls` use, and for the listing with whole arguments. The server needs about 1 GB of memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

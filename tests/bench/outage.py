@@ -14,8 +14,6 @@ Prints the longest wait without hung tasks, with them, and with them under each 
 0.7.0; each also as a ratio to the wait under this checkout. Exit code 1 if that wait is a second or more.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

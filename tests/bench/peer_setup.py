@@ -1,7 +1,5 @@
 """Installs other task queues, and starts and stops the processes of a comparison."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -18,8 +18,6 @@ Peers live in venvs of their own under $CHRONOSD_PEERS_CACHE (``~/.cache/chronos
 from the package registries that pip and npm are configured with.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import mmap

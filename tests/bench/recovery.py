@@ -9,8 +9,6 @@ replacement). Prints p50, p99 and the largest. Exit code 1 if a round took longe
 other than the supervisor's settlement must have brought the task back.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

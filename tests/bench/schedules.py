@@ -6,8 +6,6 @@
 The cost includes running the tasks. It fails unless each schedule has fired once.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import statistics

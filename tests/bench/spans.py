@@ -7,8 +7,6 @@ Each round runs two workers side by side, so that what else the machine does slo
 turns, has an SDK. Exits 1 if its CPU time for a task is more than 5 % longer (the median of the rounds).
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -10,8 +10,6 @@ long loop whose worker is killed again and again. ``cost``: microseconds a step.
 was called again after the handler had its value, if two values came of one step, or if anything was left out.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import mmap

@@ -8,8 +8,6 @@ short turns, so that a change in the machine's speed affects both. The figures a
 Exit code 1 if a kind runs at less than 0.95 of the other installation's rate.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -13,8 +13,6 @@ small     checks and encodes small arguments / the standard library's dumps and 
 Up to 1.3.0, an enqueue inside `atomic` is sent at once.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ workflow_latency.py describes the first part. In the others, commands include th
 the daemon has one worker and the default settings.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import tempfile

@@ -1,7 +1,5 @@
 """Queues of the test's own, on the session's server or on a fresh one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

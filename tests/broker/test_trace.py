@@ -1,7 +1,5 @@
 """A task's trace context stays with it whatever becomes of it, and goes on to what follows it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

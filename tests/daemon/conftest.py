@@ -1,7 +1,5 @@
 """Workers without a supervisor, a view of the queue ``default``, PostgreSQL and systemd."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any

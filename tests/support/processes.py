@@ -1,7 +1,5 @@
 """Helpers for processes: wait for their end, pause them, and clean up those that a test leaves behind."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

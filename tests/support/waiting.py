@@ -1,7 +1,5 @@
 """How long tests wait, and how they assert on time. No bound here depends on the machine or its load."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

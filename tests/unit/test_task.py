@@ -1,7 +1,5 @@
 """What a handler is given."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

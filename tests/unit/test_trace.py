@@ -1,7 +1,5 @@
 """Trace context: what is one, where an enqueue call finds it, and what a worker makes of it."""
 
-from __future__ import annotations
-
 import contextvars
 import json
 import os

@@ -1,7 +1,5 @@
 """A shortened stack keeps the application's calls, with the errors of real libraries."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

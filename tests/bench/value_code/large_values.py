@@ -1,7 +1,5 @@
 """The measurements of tests.bench.values. They run in each checkout, so they use only 1.3.0's names."""
 
-from __future__ import annotations
-
 import gc
 import json
 import sys

@@ -1,7 +1,5 @@
 """chronos-go on the same queue: it overwrites ids in use, moves others' entries, knows none of our fields."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a fetch delivers of a queue with limits per key or kind."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

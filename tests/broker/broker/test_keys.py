@@ -1,7 +1,5 @@
 """Every key, its type and what its score means, held to dumps of a real chronos-go (tests/data/wire)."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

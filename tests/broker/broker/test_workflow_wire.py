@@ -1,7 +1,5 @@
 """Chains and groups beside dumps of a real chronos-go: the same operations leave the same keys here."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Limits and pauses of single keys as operators see and change them."""
 
-from __future__ import annotations
-
 import json
 import shlex
 

@@ -1,7 +1,5 @@
 """The asynchronous client against a real server: shared round trips, loops that end, bounded waits."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """A task that is enqueued by name gets the options that its kind declares."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

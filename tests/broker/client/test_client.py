@@ -1,7 +1,5 @@
 """The synchronous client against a real server: what it leaves in Redis, and what it says when it cannot."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

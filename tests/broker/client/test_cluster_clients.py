@@ -1,7 +1,5 @@
 """Clients, the Inspector and commands on a real cluster, with a queue on each primary."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

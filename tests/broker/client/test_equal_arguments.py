@@ -3,8 +3,6 @@
 An intended difference is marked with its reason.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Values that are probably not meant get an error or a warning, and usual spellings are accepted."""
 
-from __future__ import annotations
-
 import time
 import uuid
 

@@ -1,7 +1,5 @@
 """``Client.result`` and ``AsyncClient.result``."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """With ``reuse_id=False``, an id conflicts as long as its task is stored, in every form of a call."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """The span of an enqueue call covers the call to Redis, and records its failure."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

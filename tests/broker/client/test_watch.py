@@ -1,7 +1,5 @@
 """``Client.progress`` and ``watch``, of both clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any

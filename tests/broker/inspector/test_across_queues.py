@@ -1,7 +1,5 @@
 """One action on many queues: dead letters and retries by cause, from the command line and from a program."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import time

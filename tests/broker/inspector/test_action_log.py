@@ -1,7 +1,5 @@
 """``chronosd actions``: what operators do is written down, by the commands and by `Inspector`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

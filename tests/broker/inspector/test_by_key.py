@@ -1,7 +1,5 @@
 """Listing and purging the tasks of one key, on a single server and on a cluster."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What `task show` and the console say of a task's group and sleeps, and how the console's search goes on."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

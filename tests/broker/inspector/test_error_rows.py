@@ -1,7 +1,5 @@
 """A row's command or button affects exactly the tasks that the row counts, wherever errors are listed."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """An operation on a few pending tasks finds all of them, and does not read the rest of the backlog."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

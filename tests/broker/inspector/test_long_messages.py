@@ -1,7 +1,5 @@
 """Messages of other programs that are too long to be read, in the hands of an operator and of a recoverer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

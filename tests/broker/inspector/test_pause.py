@@ -1,7 +1,5 @@
 """Pausing queues from programs and from the command line: what it leaves in Redis, and what it refuses."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

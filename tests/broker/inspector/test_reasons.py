@@ -1,7 +1,5 @@
 """Dead letters by reason: what belongs together, ``chronosd task errors``, running those of one reason."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from dataclasses import replace

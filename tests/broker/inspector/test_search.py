@@ -1,7 +1,5 @@
 """What the console needs to find tasks among many, and to run or delete those that were ticked."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Counting the tasks of a bulk action, in queues of several pages that change meanwhile."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosd import Client

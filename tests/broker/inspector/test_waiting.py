@@ -1,7 +1,5 @@
 """What operators see of several open waits, of rejected signals, and of the stored errors of steps."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

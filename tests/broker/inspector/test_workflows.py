@@ -1,7 +1,5 @@
 """What the inspector, the commands, the console and `doctor` say of a workflow, and do with it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import uuid

@@ -1,7 +1,5 @@
 """What a worker does while it asks Redis which tasks are still its own."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """Redis, commands and the console show no secret that the application has kept out of its log."""
 
-from __future__ import annotations
-
 import re
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer

@@ -5,8 +5,6 @@ by crashes of handlers, and by themselves at chosen points (`faults.armed`): at 
 board, and before, within and after every script on its way. The ledger of the handlers lies outside Redis.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

@@ -5,8 +5,6 @@ compared with what the handlers did. No check depends on timing, and a seed repe
 interleaving with the workers. ``--model-steps 3000 --model-seed 7`` makes a longer run with other calls.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Good tasks among thousands of messages, hashes and stream entries that were changed at random."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable

@@ -7,8 +7,6 @@ In every cell, tasks end during the fault in every way. The cell asserts that:
 3. after the fault, tasks, schedules and clients work again without an operator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

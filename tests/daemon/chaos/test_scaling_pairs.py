@@ -4,8 +4,6 @@ Workers wait for files as they start and exit, so the event meets a change that 
 asserts that the pool reaches its maximum beside a backlog, and that each task runs once unless it was killed.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections import Counter

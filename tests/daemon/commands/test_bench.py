@@ -1,7 +1,5 @@
 """``chronosd bench``, as quick as it gets: every figure is there, and nothing is left behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

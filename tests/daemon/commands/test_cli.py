@@ -1,7 +1,5 @@
 """Commands that talk to Redis, and ``run`` as a process."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The control socket and the commands on it: for the owner alone, whatever the daemon is busy with."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """``chronosd doctor`` beside real daemons: what it prints, and how it ends."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

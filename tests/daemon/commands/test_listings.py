@@ -1,7 +1,5 @@
 """What the command line shows, how much it costs, and when it says that all is well."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """A typo that the daemon has rejected stops neither producers nor commands."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Passwords in URLs are shown nowhere: not by commands, not in the log, not in errors, not by `ps`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

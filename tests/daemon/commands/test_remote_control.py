@@ -1,7 +1,5 @@
 """Real daemons and workers are seen and steered through Redis alone."""
 
-from __future__ import annotations
-
 import json
 import socket
 

@@ -1,7 +1,5 @@
 """`chronosd top` and the other views on a terminal of 80 columns, beside a real daemon."""
 
-from __future__ import annotations
-
 import json
 import signal
 from pathlib import Path

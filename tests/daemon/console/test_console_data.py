@@ -1,7 +1,5 @@
 """What a daemon writes for consoles: nothing without one, and with one what has really ended."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

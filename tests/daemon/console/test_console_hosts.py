@@ -1,7 +1,5 @@
 """A broken host is found and taken out of service in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.interfaces.browser import expect, log_in

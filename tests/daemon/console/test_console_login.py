@@ -1,7 +1,5 @@
 """Logins to the console of a real daemon, by the command and by password; and what is refused."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

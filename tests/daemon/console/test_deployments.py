@@ -1,7 +1,5 @@
 """What a real daemon marks as a deployment."""
 
-from __future__ import annotations
-
 import time
 
 from chronosd.inspector.history import LiveHistoryReader

@@ -1,7 +1,5 @@
 """The buttons in a row of errors, in the consoles of two daemons, on each kind of server."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The page of a failed task explains the failure, in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosd import State

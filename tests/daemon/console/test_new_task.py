@@ -1,7 +1,5 @@
 """Enqueueing from the console of a real daemon, and what a console without the key leaves out."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -1,7 +1,5 @@
 """A database outage across 57 queues, seen and repaired in a real browser."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """The overview in a browser: folded problems, their buttons, sorted queues, and links to keys."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

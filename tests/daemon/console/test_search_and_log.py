@@ -1,7 +1,5 @@
 """A search that continues by itself in a browser, and commands to the daemon in the log of actions."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosd import Client, Inspector

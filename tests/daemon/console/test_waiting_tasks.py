@@ -1,7 +1,5 @@
 """An approver finds a waiting task and sends its signal, in a real browser over a real daemon."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosd import Client, Inspector

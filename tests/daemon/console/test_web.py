@@ -1,7 +1,5 @@
 """The web process of a real daemon: serving, killed, moved by a reload, and no error of it the daemon's."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

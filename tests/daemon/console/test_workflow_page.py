@@ -1,7 +1,5 @@
 """The page of a workflow and its buttons, in a real browser over a real daemon."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosd import Chain, Client, Group, Inspector

@@ -1,7 +1,5 @@
 """The examples of the page "Tasks" in Django's documentation, as they stand in its sources."""
 
-from __future__ import annotations
-
 import os
 import re
 import textwrap

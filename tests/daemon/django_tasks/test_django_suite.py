@@ -1,7 +1,5 @@
 """Django's own tests of its task backends, from its sources."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Subtasks and signals in a Django project: in its daemon, and in its own tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.apps.django_project import manage, run_in_project, write_project

@@ -1,7 +1,5 @@
 """Workers publish their declarations, and the commands and handlers use them."""
 
-from __future__ import annotations
-
 import json
 
 from chronosd import Client, Kind, Worker, current_task, handler, log

@@ -1,7 +1,5 @@
 """A client that dies during a call leaves nothing half done."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 

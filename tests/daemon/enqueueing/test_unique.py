@@ -1,7 +1,5 @@
 """Unique tasks in a daemon. The scripts are tested in tests/broker/broker/tasks/test_unique.py."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """``handlers_example/batches.py`` stores each row once, whatever happens to its batch."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

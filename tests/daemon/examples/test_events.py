@@ -1,7 +1,5 @@
 """The endpoint in the manual that sends a task's progress to browsers, behind a real web server."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The examples in a real daemon."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

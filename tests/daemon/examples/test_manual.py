@@ -1,7 +1,5 @@
 """The examples in README and the manual do what the text says. (Whole applications: see frameworks/.)"""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sqlite3

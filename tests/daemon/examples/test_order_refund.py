@@ -1,7 +1,5 @@
 """The order in workflows.md is refunded wherever its cancellation arrives, and not otherwise."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The manual's recipes for pausing a kind, limiting a queue and encrypting arguments, with their limits."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import itertools

@@ -1,7 +1,5 @@
 """The examples in replay.md print what the page shows, and end as it says."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A queue with a low weight is served beside the others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from chronosd import Client

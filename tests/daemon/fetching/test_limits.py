@@ -3,8 +3,6 @@
 ``--limit-seconds 30`` makes of the first two what the contract asks for.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

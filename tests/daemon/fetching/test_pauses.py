@@ -1,7 +1,5 @@
 """Pausing a queue: nothing of it starts any more within a second, on every host, and all else goes on."""
 
-from __future__ import annotations
-
 import signal
 
 import pytest

@@ -1,7 +1,5 @@
 """Every kind of work reaches a queue that sleeps, also after faults of the server."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from urllib.parse import unquote, urlsplit

@@ -1,7 +1,5 @@
 """Which queue is served how much, by a daemon under load, as its handlers saw it."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

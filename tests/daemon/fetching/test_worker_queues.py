@@ -1,7 +1,5 @@
 """A worker's own share of pauses and limits: what it is told, what it asks for, what it gives back."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

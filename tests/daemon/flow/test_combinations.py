@@ -1,7 +1,5 @@
 """Keys and their limits together with the other features, on one daemon for all tests."""
 
-from __future__ import annotations
-
 import uuid
 
 import pytest

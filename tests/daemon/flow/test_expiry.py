@@ -3,8 +3,6 @@
 Workers without a supervisor read the server's clock from their boards, so their tests move that clock.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -3,8 +3,6 @@
 ``--limit-seconds 30`` runs the long form.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """Keys, priorities and their limits with real daemons, measured by the handlers."""
 
-from __future__ import annotations
-
 import signal
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Limits and pauses of single keys with real daemons."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosd import Client

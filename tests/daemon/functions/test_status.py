@@ -1,7 +1,5 @@
 """A status shows the start of the running attempt, a requested cancellation and the data of a report."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """A task keeps the last lines that its failed attempt has logged, an earlier stack, and where it ran."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

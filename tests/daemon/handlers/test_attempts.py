@@ -1,7 +1,5 @@
 """What a handler is told about its attempts."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

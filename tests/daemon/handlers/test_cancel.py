@@ -1,7 +1,5 @@
 """Cancelling tasks of a real daemon, in every state they can be in."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

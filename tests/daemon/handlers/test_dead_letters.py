@@ -1,7 +1,5 @@
 """``on_dead_letter`` in a running daemon: whoever archives, somebody is told."""
 
-from __future__ import annotations
-
 import base64
 import json
 import time

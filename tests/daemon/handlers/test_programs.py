@@ -1,7 +1,5 @@
 """Programs that handlers start."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """What uses up a retry, and what becomes of a task without retries."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections import Counter

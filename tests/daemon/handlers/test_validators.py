@@ -1,7 +1,5 @@
 """Code of the users' that runs around a handler: validators, serialisers, the texts of exceptions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

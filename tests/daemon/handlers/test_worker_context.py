@@ -1,7 +1,5 @@
 """What surrounds a handler: middleware, lifespan, the worker's client, its logs."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Whatever a handler raises, in its own frame or in a task it made: its task's failure, nobody else's."""
 
-from __future__ import annotations
-
 import base64
 import json
 

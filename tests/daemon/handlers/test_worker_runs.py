@@ -1,7 +1,5 @@
 """What a worker does with tasks: runs them, acknowledges every end, keeps to the weights."""
 
-from __future__ import annotations
-
 import json
 import time
 

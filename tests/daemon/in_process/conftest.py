@@ -1,7 +1,5 @@
 """Workers in the test's process, and programs that have one."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The state of a process that a worker in it must leave as it was."""
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import gc

@@ -1,7 +1,5 @@
 """A worker in the application's process keeps a failed attempt's log, and leaves the application's alone."""
 
-from __future__ import annotations
-
 import json
 import re
 from textwrap import dedent

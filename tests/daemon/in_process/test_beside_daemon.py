@@ -1,7 +1,5 @@
 """A worker in a program's process, on the same queues as a daemon."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

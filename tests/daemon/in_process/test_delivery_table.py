@@ -4,8 +4,6 @@ A row is a scenario and what it observes. A form that is meant to differ has a `
 reason. All rows of a form share one daemon, program or client, except those that end a process.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import time

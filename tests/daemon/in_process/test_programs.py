@@ -1,7 +1,5 @@
 """Programs with a worker in their process: on each system and server, with signals, forks and Django."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

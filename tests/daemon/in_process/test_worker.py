@@ -1,7 +1,5 @@
 """A worker in the test's own process: its start, its waits, its stop and its log."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sqlite3

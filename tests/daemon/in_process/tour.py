@@ -1,7 +1,5 @@
 """Runs one task of each type in this process, and checks that the worker leaves the process as it was."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures.thread  # noqa: F401 - its import adds an exit hook
 import logging

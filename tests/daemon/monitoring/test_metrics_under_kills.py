@@ -3,8 +3,6 @@
 A few seconds in the default run; ``CHRONOSD_TEST_SCRAPE_S=600`` makes it ten minutes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

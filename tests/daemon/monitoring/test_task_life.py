@@ -2,8 +2,6 @@
 again, succeeded; and one trace through all of it.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

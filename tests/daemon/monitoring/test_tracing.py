@@ -1,7 +1,5 @@
 """Spans from a request to the steps of its task, in a daemon whose workers use an OpenTelemetry SDK."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A Django project whose tasks cannot be lost: Redis may be away, and its processes may die."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The daemon enqueues what applications have written into their databases."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

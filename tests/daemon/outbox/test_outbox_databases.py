@@ -1,7 +1,5 @@
 """The outbox on real databases: no order without its task, no task without its order, none twice."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

@@ -1,7 +1,5 @@
 """The outbox with the drivers that applications use, sync and async, on real databases."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from contextlib import AsyncExitStack, closing

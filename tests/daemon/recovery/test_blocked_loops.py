@@ -1,7 +1,5 @@
 """Code that blocks its event loop keeps its lease: the supervisor vouches for it, not the loop."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

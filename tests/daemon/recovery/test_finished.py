@@ -1,7 +1,5 @@
 """What had finished when its worker was killed is acknowledged, not repeated."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Processes and servers that stand still and then go on, as if nothing had happened."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable

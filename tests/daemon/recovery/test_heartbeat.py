@@ -1,7 +1,5 @@
 """Leases are renewed for as long as their tasks run."""
 
-from __future__ import annotations
-
 import base64
 import json
 import signal

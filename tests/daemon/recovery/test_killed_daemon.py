@@ -1,7 +1,5 @@
 """The daemon itself is killed: its workers die with it, and the next start finds everything they held."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

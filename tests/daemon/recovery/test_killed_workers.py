@@ -1,7 +1,5 @@
 """Workers die, at random and all the time: no task is lost, and every place has its worker again."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

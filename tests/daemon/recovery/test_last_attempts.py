@@ -1,7 +1,5 @@
 """A last attempt after timeouts runs alone in a worker that is replaced, and so stops no other task."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The pending list: who owns an entry, and for how long."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

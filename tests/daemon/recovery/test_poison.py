@@ -1,7 +1,5 @@
 """A task that takes its worker down is found out, and those that run beside it do not pay for it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

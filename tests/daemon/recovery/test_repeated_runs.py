@@ -1,7 +1,5 @@
 """Recovery, and what runs twice because of it."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

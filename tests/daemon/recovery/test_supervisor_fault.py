@@ -1,7 +1,5 @@
 """A fault of the supervisor itself: what its workers held is the next run's to settle."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The supervisor over real workers: what a death costs, and what Redis cannot do to the daemon."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Two daemons on one server, as on two hosts: they share the work, and one takes over what the other left."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 import time

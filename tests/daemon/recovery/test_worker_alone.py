@@ -1,7 +1,5 @@
 """A task that is to run alone: what its worker does until it is, and how it comes to its turn."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Who has lost a task to somebody else changes nothing about it, and starts nothing it may have lost."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Workers that have done enough, or grown too large, are replaced: one at a time, the successor first."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Edit, reload: the new code is in effect, and no task notices."""
 
-from __future__ import annotations
-
 import bisect
 import time
 from collections import Counter

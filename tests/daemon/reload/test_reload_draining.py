@@ -1,7 +1,5 @@
 """Replaced workers that still run tasks, while reloads, restarts and stops go on."""
 
-from __future__ import annotations
-
 import time
 
 from chronosd import Client

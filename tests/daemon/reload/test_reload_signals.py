@@ -1,7 +1,5 @@
 """SIGHUP and its neighbours at every moment: before the start is over, during a reload, all at once."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

@@ -1,7 +1,5 @@
 """More workers and fewer, as fast as one likes: exactly the number asked for, and no task is cut."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

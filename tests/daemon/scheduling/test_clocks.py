@@ -1,7 +1,5 @@
 """Schedules and leases under kills, and under clocks that jump."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections import Counter

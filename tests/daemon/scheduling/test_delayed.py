@@ -1,7 +1,5 @@
 """Delayed tasks: at their time, never before; however many are due at once, the daemon hears its signals."""
 
-from __future__ import annotations
-
 import random
 import statistics
 import time

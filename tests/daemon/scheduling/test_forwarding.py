@@ -1,7 +1,5 @@
 """Delayed tasks reach their stream once, unchanged and on time."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Schedules of whole daemons: several on one server, killed, with wrong clocks, reloaded and stopped."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

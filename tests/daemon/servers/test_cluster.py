@@ -1,7 +1,5 @@
 """A daemon on a real Redis Cluster, with a queue on each primary."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """A daemon's connections: their protocol, and what happens when they idle or go dead."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 

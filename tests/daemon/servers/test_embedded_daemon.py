@@ -1,7 +1,5 @@
 """A daemon that brings its own server: ``redis: embedded://``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

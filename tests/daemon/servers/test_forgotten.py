@@ -1,7 +1,5 @@
 """The server comes back without its newest writes: what runs ends well, although Redis does not know it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

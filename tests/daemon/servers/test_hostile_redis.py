@@ -1,7 +1,5 @@
 """A Redis that is silent, slow, cut off or nowhere: the daemon still reaps its workers and obeys SIGTERM."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

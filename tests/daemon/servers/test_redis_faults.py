@@ -4,8 +4,6 @@ While a fault lasts, every loop logs it once and waits; nothing spins. Faults th
 as lost replies, a server that was killed, stopped or is full, have tests of their own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

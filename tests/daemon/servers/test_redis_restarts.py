@@ -1,7 +1,5 @@
 """Redis forgets everything, or goes away and comes back: what it had acknowledged runs, and nobody panics."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

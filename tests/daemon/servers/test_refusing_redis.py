@@ -1,7 +1,5 @@
 """A Redis that is there and says no: full, forbidding, forgetful of scripts, paused, cutting connections."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

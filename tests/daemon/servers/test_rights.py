@@ -1,7 +1,5 @@
 """The user of Redis that the manual makes: daemon and commands run as that user, and are refused nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

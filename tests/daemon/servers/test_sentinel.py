@@ -1,7 +1,5 @@
 """A daemon and its clients whose Redis fails over, with tasks arriving all the time."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Servers that chronosd cannot work with are refused with one sentence, which says what to install."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Redis misbehaves: the worker neither loses, strands nor repeats a task, and goes on by itself."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

@@ -1,7 +1,5 @@
 """Steps, cursors, progress and sleeps of handlers in a real worker."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What chronos-go left in Redis, in whatever state, is run to its end here: each dump beside all others."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import defaultdict

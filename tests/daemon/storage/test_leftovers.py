@@ -1,7 +1,5 @@
 """Nothing accumulates in Redis or in a worker, however tasks and workers end."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

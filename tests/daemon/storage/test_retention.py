@@ -5,8 +5,6 @@ pytest -n 0 tests/daemon/storage/test_retention.py -s`` shows it at
 full speed; it prints the largest set and the memory that the server used.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Whatever stands in Redis: the worker lives, each entry ends where it should, the next one runs."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What others have put into Redis: tasks as chronos-go has them, and garbage of every sort."""
 
-from __future__ import annotations
-
 import base64
 import json
 import time

@@ -1,7 +1,5 @@
 """The supervisor's children: imports that hang, subprocesses, forks and output."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import random

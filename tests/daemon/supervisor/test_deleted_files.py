@@ -1,7 +1,5 @@
 """A deployment or a logout deletes the daemon's files, and the daemon restores them."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Reconnects and reloads leave nothing behind in the supervisor."""
 
-from __future__ import annotations
-
 import signal
 import sys
 

@@ -1,7 +1,5 @@
 """No thread or child process of an interrupted attempt runs beside the next attempt, on any host."""
 
-from __future__ import annotations
-
 import os
 import re
 import resource

@@ -1,7 +1,5 @@
 """Names of files are bytes, which need not be valid UTF-8: the daemon runs from such a directory too."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

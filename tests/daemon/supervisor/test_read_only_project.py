@@ -1,7 +1,5 @@
 """A user who cannot write to the project's folder, as in most container images."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A platform that stops the daemon by sending SIGTERM to every process, as Heroku does."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Stopping: nothing starts any more, what runs finishes, what was only fetched goes back, and all in time."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Stopping while Redis is away or a worker stands still."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """The supervisor over dummy workers: forking, deaths, signals, ends. No task is run here."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

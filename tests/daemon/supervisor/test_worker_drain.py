@@ -1,7 +1,5 @@
 """A worker that is told to stop: nothing new starts, what runs ends, what was only fetched goes back free."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

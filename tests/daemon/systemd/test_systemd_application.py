@@ -4,8 +4,6 @@ The commands come from the pages, and the unit and the drop-in from a built whee
 `Machine.make_environment`) and the terminal are replaced, and the application's old units merely sleep.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

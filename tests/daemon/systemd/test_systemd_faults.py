@@ -1,7 +1,5 @@
 """``systemctl reload`` with the supplied unit, while the server restarts or the password is wrong."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """chronosd's life as a service: started, killed, frozen, stopped, misconfigured, without its Redis."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

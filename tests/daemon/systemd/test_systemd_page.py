@@ -4,8 +4,6 @@ The commands and the YAML come from the page. Only the virtual environment is ma
 `tests.support.daemons.systemd`), and the port is replaced by a free one.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

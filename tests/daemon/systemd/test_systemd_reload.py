@@ -1,7 +1,5 @@
 """``systemctl reload``: new code without a gap, or a failure that says why and changes nothing."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The shipped unit under a real systemd: what it promises, and what it lets handlers do."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """A worker goes on while its threads are taken, or a shielded call outlives its task."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

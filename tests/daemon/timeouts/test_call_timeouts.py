@@ -1,7 +1,5 @@
 """The timeout of a call replaces the timeout of its kind, for every attempt of that task and no other."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A handler that does not end when its time is over: its worker does, and nobody else pays for it."""
 
-from __future__ import annotations
-
 import json
 import signal
 import time

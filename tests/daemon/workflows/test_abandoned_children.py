@@ -1,7 +1,5 @@
 """Which children a handler gives up when their waits are cancelled, and what it then waits for."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

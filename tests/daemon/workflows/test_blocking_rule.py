@@ -1,7 +1,5 @@
 """A handler has the effects that it would have if its waits blocked: errors, clean-up, reruns and signals."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """What a daemon does with the steps and children of a parent that is cancelled, resumed or has completed."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -4,8 +4,6 @@ Whatever must not happen first is an hour away, so the speed of the machine deci
 ``--program-seed`` and ``--programs`` choose other seeds.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Bulk reruns, `doctor`, the metrics and the console agree on which dead letters are decisions."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

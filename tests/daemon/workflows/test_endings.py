@@ -1,7 +1,5 @@
 """A task cleans up when it ends, and only then: in a worker, with stops, timeouts, retries and reruns."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

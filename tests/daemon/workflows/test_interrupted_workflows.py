@@ -1,7 +1,5 @@
 """Chains and groups whose tasks are repeated, deleted or trimmed, or whose producer dies."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

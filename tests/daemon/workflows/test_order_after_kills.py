@@ -1,7 +1,5 @@
 """An outcome and its turn are stored together, so no kill changes the order in which branches end."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from tests.support.waiting import LONG_S

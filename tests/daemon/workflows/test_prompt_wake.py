@@ -1,7 +1,5 @@
 """The end of a child wakes its parent without the supervisor's poll."""
 
-from __future__ import annotations
-
 import asyncio
 from urllib.parse import unquote, urlsplit
 

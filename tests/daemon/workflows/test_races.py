@@ -1,7 +1,5 @@
 """A race is won by the event that reached the server first. Each value of a signal goes to one step."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

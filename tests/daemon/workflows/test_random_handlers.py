@@ -4,8 +4,6 @@ A seed repeats a program, but not the timing of its branches. Each test begins a
 ``--program-seed N`` is given; with ``--programs 1``, that repeats one program.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Handlers whose branches share a list, a semaphore or a thread pool, and signals that no step takes."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Workflows with failing members, and their cancellation, in running daemons and in a `Worker`."""
 
-from __future__ import annotations
-
 from chronosd import Chain, Group, Worker, current_task, handler
 from tests.support.waiting import LONG_S, wait_until
 

@@ -1,7 +1,5 @@
 """``task.run`` and ``task.wait_for`` in concurrent branches, in ``finally``, and while Redis refuses."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

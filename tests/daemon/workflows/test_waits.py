@@ -1,7 +1,5 @@
 """``task.run`` and ``task.wait_for``: the same scenarios in a daemon, a `Worker` and the inline client."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from uuid import uuid4

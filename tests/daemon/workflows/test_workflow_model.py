@@ -3,8 +3,6 @@
 Set CHRONOSD_TEST_SEED to run other workflows.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

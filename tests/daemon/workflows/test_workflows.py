@@ -1,7 +1,5 @@
 """Chains and groups in a running daemon whose workers are killed."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -4,8 +4,6 @@ Entry number n of the beat schedule is due once, `STEP_S` * n after the test's s
 A short interval would hide a repeat, because the entry would be due again anyway when the next leader starts.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -4,8 +4,6 @@ A test asserts the same effects on both. Where they differ, it calls `differs`, 
 lists that difference.
 """
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

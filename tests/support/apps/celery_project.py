@@ -3,8 +3,6 @@
 The tests' own process never imports Celery, which would keep the application in global variables.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

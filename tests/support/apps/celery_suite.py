@@ -9,8 +9,6 @@ As a program, it runs all of them on one worker, and prints those that do not pa
     python -m tests.support.apps.celery_suite celery
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A Django project with two databases and their outboxes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Writes a Django project beside a daemon's chronos.yaml, and runs code in it as a web process would."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import textwrap

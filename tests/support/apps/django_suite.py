@@ -4,8 +4,6 @@ Those tests are written for Django's `ImmediateBackend` and `DummyBackend`. This
 `TaskBackend` that behaves alike: one waits until a daemon has run the task, and the other has no daemon.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The files of a Django project whose own tests use chronosd."""
 
-from __future__ import annotations
-
 DJANGO = {
     "chronos.yaml": "django: settings\nqueues: default\nlifespan: shop.tasks:lifespan",
     "settings.py": """

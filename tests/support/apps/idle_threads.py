@@ -1,7 +1,5 @@
 """Leaves idle handler threads in a worker, to test that its stack dumps omit them."""
 
-from __future__ import annotations
-
 from tests.support.waiting import wait_until
 
 

@@ -11,8 +11,6 @@ The kinds (``tests.support.apps.kinds.KINDS`` maps them for a chronos.yaml):
 ``wrong``  raises SkipRetry
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

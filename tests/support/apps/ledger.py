@@ -3,8 +3,6 @@
 This module imports nothing of chronosd and nothing heavy: handlers in workers use it too.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

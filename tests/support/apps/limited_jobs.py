@@ -1,7 +1,5 @@
 """Handlers that report or exceed their time limit, and one that reports data with its progress."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """The application of tests/daemon/chaos/test_model.py, which enqueues by name and never imports it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Databases with an outbox, their drivers, and an application that never sends its tasks to Redis."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Handlers that race children and signals, and that take the values of a signal in a loop."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -9,8 +9,6 @@ and stdin is closed, a last relay empties the outbox. The program prints how man
 The processes are forked from one that has imported everything, or they would be killed during their imports.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

@@ -1,7 +1,5 @@
 """Searches a process that gevent has patched for the native objects that the patch should have replaced."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Handlers that wait for children and signals."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Random workflows as JSON, the handlers that run them, and the outcomes that they must have."""
 
-from __future__ import annotations
-
 import os
 import zlib
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Runs a real chronosd daemon for tests, with its configuration and handlers in one directory."""
 
-from __future__ import annotations
-
 import json
 import os
 import select

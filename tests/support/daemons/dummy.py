@@ -21,8 +21,6 @@ A file ``dummy`` beside the configuration overrides it, so that a test can chang
 Each worker appends its `findings` as one JSON line to ``children.jsonl`` beside the configuration.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import select

@@ -1,7 +1,5 @@
 """Virtual environments, and new versions of a library that chronosd imports, without a package index."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import sysconfig

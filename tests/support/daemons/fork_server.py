@@ -10,8 +10,6 @@ Python reads some variables only when it starts, so each set of their values has
 each ``preload``. A process with another ``PYTHONPATH`` may import other code, and is never forked.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

@@ -1,7 +1,5 @@
 """The three ways in which an application's tasks run, for features that must hold in each."""
 
-from __future__ import annotations
-
 from contextlib import contextmanager
 
 from chronosd import Worker

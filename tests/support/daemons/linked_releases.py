@@ -1,7 +1,5 @@
 """Deploys an application by pointing the link `current` to a new directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from chronosd import Client

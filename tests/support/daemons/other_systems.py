@@ -1,7 +1,5 @@
 """The environment of a process that appears not to run on Linux."""
 
-from __future__ import annotations
-
 import os
 
 from tests.support.daemons.daemon import ROOT

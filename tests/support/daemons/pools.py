@@ -1,7 +1,5 @@
 """A configuration with two pools, and ways to see which pool does what."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 from tests.support.waiting import wait_until

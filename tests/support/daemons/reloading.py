@@ -1,7 +1,5 @@
 """Helpers for the tests of reloading, with dummy workers and with real daemons."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

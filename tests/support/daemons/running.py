@@ -1,7 +1,5 @@
 """Runs an application in a daemon, and calls its handlers."""
 
-from __future__ import annotations
-
 from tests.support.waiting import LONG_S, wait_until
 
 

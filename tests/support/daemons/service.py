@@ -1,7 +1,5 @@
 """Runs chronosd under a private systemd, with the shipped unit and a drop-in for a test's changes."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -5,8 +5,6 @@ applies a shape to a whole run; tests/daemon/pools/test_shapes.py repeats a sele
 With ``new-interpreter``, `Daemon` changes its libraries as soon as it is ready.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 SHAPES = ("pools", "preload", "pools+preload", "new-interpreter")

@@ -9,8 +9,6 @@ The daemon is installed inside as the manual says: a virtual environment in ``/o
 packages of the running Python), the shipped units, and the shipped user.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -10,8 +10,6 @@ inside, and the pid of the parent. It prints the pid of the new process 1; a fai
 exit status 1.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

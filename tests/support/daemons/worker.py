@@ -4,8 +4,6 @@ What only a supervisor does (forwarding, renewing leases, settling a death) does
 test sees the worker's own share of the work and nothing that mends it afterwards.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

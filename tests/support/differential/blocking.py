@@ -1,7 +1,5 @@
 """The reference implementation: runs a program once, with waits that block, and stores no steps."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Cancels programs at random moments, and checks that only their clean-up runs afterwards."""
 
-from __future__ import annotations
-
 import ast
 import random
 import re

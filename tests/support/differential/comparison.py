@@ -1,7 +1,5 @@
 """Runs programs in chronosd and with blocking waits, and describes how the two differ."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

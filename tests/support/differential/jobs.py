@@ -1,7 +1,5 @@
 """The handlers that run generated programs, and their children."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ A *fork* is a set of concurrent branches. The name of a step or wait begins with
 is in branch 2 of the fork ``g4``, which branch 0 of ``g1`` has started. The indexes of loops follow colons.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 from itertools import count

@@ -1,7 +1,5 @@
 """Random tasks that fail, are retried, expire and are cancelled. They must run in the test's process."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections import defaultdict

@@ -4,8 +4,6 @@ Each program runs within a block whose clean-up after a cancellation is the step
 seed decides whether it is cancelled at a random moment, in the retry after an `Outage`, or never.
 """
 
-from __future__ import annotations
-
 import ast
 import random
 import re

@@ -9,8 +9,6 @@ kill is therefore repeated with the same number and the same outcome. After the 
 the next call has a new number, and may succeed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

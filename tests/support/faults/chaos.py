@@ -4,8 +4,6 @@
 processes from outside, in addition to the deaths that ``tests.support.faults.armed`` causes inside them.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import signal

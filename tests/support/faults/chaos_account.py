@@ -3,8 +3,6 @@
 The sources are the handlers' ledger, the events of ``armed.py``, and what is left in Redis.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ Each run writes ``start`` to the ledger and then, unless it is cut short, ``end`
 ``crash`` just before it crashes its worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import random

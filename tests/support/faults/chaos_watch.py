@@ -1,7 +1,5 @@
 """Checks invariants during a chaos test, which must hold at every instant and not only at the end."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -1,7 +1,5 @@
 """Simulates hosts whose clocks are wrong."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Workers that die between two stores to their boards."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

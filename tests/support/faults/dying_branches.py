@@ -3,8 +3,6 @@
 Importing this module changes how all steps of the process are stored, so only a daemon may import it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

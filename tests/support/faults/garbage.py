@@ -1,7 +1,5 @@
 """Malformed task messages: nested too deeply, or valid messages with random changes."""
 
-from __future__ import annotations
-
 import base64
 import json
 import random

@@ -1,7 +1,5 @@
 """A Redis server behind a fixed address, with faults. Each is a context manager that lasts for its block."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads the page Schedules and ``schedule ls``."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

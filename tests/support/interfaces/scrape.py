@@ -1,7 +1,5 @@
 """Fetches a daemon's HTTP endpoints, parses its metrics as Prometheus does, and watches its counters."""
 
-from __future__ import annotations
-
 import threading
 import time
 import urllib.error

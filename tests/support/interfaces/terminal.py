@@ -1,7 +1,5 @@
 """Runs commands on a pty of a given size, types keys, and reads what the commands print."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import pty

@@ -1,7 +1,5 @@
 """A browser without a network: sends requests to an ASGI application, and keeps its cookies."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping

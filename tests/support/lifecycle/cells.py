@@ -3,8 +3,6 @@
 A *cell* is one fact that does not depend on timing, such as how often a signal was sent during an event.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple

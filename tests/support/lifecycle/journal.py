@@ -1,7 +1,5 @@
 """The files through which the probe's processes and the test observe each other."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

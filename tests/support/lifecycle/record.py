@@ -1,7 +1,5 @@
 """A stored excerpt of Celery's cells: the hooks of the events that start and end processes."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from pathlib import Path

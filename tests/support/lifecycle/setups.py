@@ -1,7 +1,5 @@
 """The ways in which the probe is started."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 MAX_TASKS = 40

@@ -1,7 +1,5 @@
 """Reads the README and the pages of the manual, and runs their code examples."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import re

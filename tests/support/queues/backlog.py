@@ -1,7 +1,5 @@
 """Writes pending tasks that were enqueued in the past."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from redis import Redis

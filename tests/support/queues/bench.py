@@ -1,7 +1,5 @@
 """One queue on a real server, which tests drive with the broker's commands and read with a plain client."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field

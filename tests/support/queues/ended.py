@@ -1,7 +1,5 @@
 """Writes records of ended tasks as a worker does."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from typing import Any

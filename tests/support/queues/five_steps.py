@@ -1,7 +1,5 @@
 """A chain with a group in its middle, whose results tell whether everything ran in order."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from chronosd import Chain, Group

@@ -1,7 +1,5 @@
 """Imitates chronos-go 1.2 by sending the same Redis commands as its operations do."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads the Redis dumps of a real chronos-go in tests/data/wire, to compare with or to load into a server."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """A queue with keys and priorities on a real server, driven as workers and a supervisor drive it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from chronosd.broker.key_limits import KeyLimit, KeyLimits

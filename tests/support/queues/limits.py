@@ -1,7 +1,5 @@
 """Measures the concurrency that handlers have actually had, from their ledgers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from tests.support.apps.ledger import Entry, Ledger

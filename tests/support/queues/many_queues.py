@@ -1,7 +1,5 @@
 """Many queues in varied states, written quickly to a server of any kind."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Reads one queue in Redis, so that a test can check what a daemon has left there."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import redis as redis_py

@@ -1,7 +1,5 @@
 """One interface to schedules in the file, in code and in Redis. The test runs the schedulers' passes."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

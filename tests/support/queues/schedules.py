@@ -1,7 +1,5 @@
 """Builds and fires schedules for tests, and reads their state in Redis."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Runs the attempts of one task in this process, as a worker would, but without waiting between them."""
 
-from __future__ import annotations
-
 import time
 
 from chronosd import Task

@@ -1,7 +1,5 @@
 """Reading a configuration from a text in a test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

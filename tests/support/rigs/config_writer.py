@@ -1,7 +1,5 @@
 """Writes chronos.yaml in a given YAML style from dotted paths, and records the position of each key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

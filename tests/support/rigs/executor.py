@@ -1,7 +1,5 @@
 """An executor on a real loop with a real board, without Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Steps that raise, and what a handler sees of their errors in each attempt."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from chronosd.handlers.outcome import Postponed, Succeeded

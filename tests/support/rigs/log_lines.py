@@ -1,7 +1,5 @@
 """Reads the lines that a test has logged to a file."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

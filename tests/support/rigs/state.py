@@ -1,7 +1,5 @@
 """A worker's state without its process."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

@@ -4,8 +4,6 @@ Each node starts with a file that lists the other nodes, so no ``CLUSTER MEET`` 
 takes the two seconds for which a new primary accepts no commands.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from itertools import count

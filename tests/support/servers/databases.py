@@ -3,8 +3,6 @@
 PostgreSQL refuses to run as root, so both run as ``nobody`` then.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

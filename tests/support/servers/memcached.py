@@ -1,7 +1,5 @@
 """A memcached server for tests, on a unix socket."""
 
-from __future__ import annotations
-
 import getpass
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Records the commands that a Redis server executes, including those of scripts, with MONITOR."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import socket

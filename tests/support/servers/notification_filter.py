@@ -1,7 +1,5 @@
 """A proxy that accepts CLIENT TRACKING, and can withhold the notifications."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

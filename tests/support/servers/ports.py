@@ -1,7 +1,5 @@
 """Free ports of 127.0.0.1, for servers that must know them before they start."""
 
-from __future__ import annotations
-
 import random
 import socket
 from itertools import islice

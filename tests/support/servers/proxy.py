@@ -1,7 +1,5 @@
 """A TCP relay in front of a server, which tests can make mute, slow or faulty while clients are connected."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import selectors

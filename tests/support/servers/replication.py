@@ -1,7 +1,5 @@
 """A primary with a replica, and a way to cut the replica off."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

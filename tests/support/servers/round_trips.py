@@ -1,7 +1,5 @@
 """Counts the round trips of this process's blocking runners, and measures each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A primary, its replica and three sentinels on free ports of 127.0.0.1."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import Any, Self

@@ -6,8 +6,6 @@ Nothing is installed: each is unpacked once to ``~/.cache/chronosd-servers``. Bo
 checksums of their downloads. For Linux on x86-64.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import platform

@@ -1,7 +1,5 @@
 """Test servers with TLS: built into the server, or in a proxy like a provider's load balancer."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """No script trims a stream of tasks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from chronosd.broker import commands

@@ -1,7 +1,5 @@
 """The command line without a server: help, usage errors, exit codes, and what is imported when."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import time

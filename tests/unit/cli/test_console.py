@@ -1,7 +1,5 @@
 """``chronosd console``: its users. That it logs in is tested with a daemon."""
 
-from __future__ import annotations
-
 import io
 import os
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """``chronosd init``: what it makes works as it is."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The options of an enqueue call: what they become, and what is refused before anything is sent."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

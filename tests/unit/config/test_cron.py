@@ -1,7 +1,5 @@
 """Cron: chronos-go's vectors, and what they leave open against a clock that is read minute by minute."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What changes from one configuration to the next, and what a running daemon refuses to change."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The key ``http.enqueue``: its mistakes, and what it means for reloads and producers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Files that are read, and files that are not."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """chronos.yaml as people write it, and what becomes of it."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosd.config.cpus import usable_cpus

@@ -1,7 +1,5 @@
 """The mistakes in chronos.yaml that clients and commands ignore, and those that they must not."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

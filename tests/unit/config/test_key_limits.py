@@ -1,7 +1,5 @@
 """``per_key`` and ``per_kind`` in chronos.yaml."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

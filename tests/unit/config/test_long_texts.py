@@ -1,7 +1,5 @@
 """Texts of any length: a parser refuses what is too long instead of reading it for minutes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``schedules`` of chronos.yaml: what is told about two keys at once, and about the arguments."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosd.broker.tasks.schedule import schedules_of

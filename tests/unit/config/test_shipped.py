@@ -1,7 +1,5 @@
 """The files that come with chronosd are right and complete."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """Texts that are no YAML, or more YAML than a configuration needs: one line, with its place and a remedy."""
 
-from __future__ import annotations
-
 import re
 import time
 from itertools import pairwise

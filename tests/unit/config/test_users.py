@@ -1,7 +1,5 @@
 """The users' file of the console."""
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """What stands in scalars and keys: YAML 1.2 types, duplicates, merge keys, expansions, secrets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The image, the pod and the autoscaling examples of the manual's page about containers."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from fnmatch import fnmatch

@@ -1,7 +1,5 @@
 """The example handlers, run without a queue: as an application would test its own."""
 
-from __future__ import annotations
-
 import smtplib
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """Until the name chronosd is ours on PyPI, an installation by that name could fetch a stranger's package."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The files in systemd/ agree with one another and with what is said about them."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """What handlers return and raise, as outcomes: every exception ends in a safe, bounded text."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable

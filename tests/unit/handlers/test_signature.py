@@ -1,7 +1,5 @@
 """What is read off a handler: async or not, the type of its arguments, how a payload is validated."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

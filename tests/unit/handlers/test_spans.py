@@ -1,7 +1,5 @@
 """OpenTelemetry spans, made with the real SDK: of enqueue calls, of handlers and of their steps."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

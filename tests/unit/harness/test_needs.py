@@ -1,7 +1,5 @@
 """Tests whose needs are missing are left out of a developer's run, which says so, and fail the gate's."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

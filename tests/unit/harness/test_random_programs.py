@@ -1,7 +1,5 @@
 """The generator and the comparison of tests/daemon/workflows/test_random_handlers.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.differential.comparison import Behaviour, blocking_behaviour, differences

@@ -1,7 +1,5 @@
 """The harness itself: a relay or a ledger that lies would make every other test worthless."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

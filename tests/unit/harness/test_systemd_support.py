@@ -1,7 +1,5 @@
 """Where no private systemd can be booted, one sentence says why."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

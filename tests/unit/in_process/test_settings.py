@@ -1,7 +1,5 @@
 """The keywords of `Worker`."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """When a backlog has an outlook, and what that says."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

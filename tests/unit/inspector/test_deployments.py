@@ -1,7 +1,5 @@
 """Which starts and reloads are compared, and which attempts are on their sides."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import comb, log
 from random import Random

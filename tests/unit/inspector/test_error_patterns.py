@@ -1,7 +1,5 @@
 """Which errors share a row, and that each row's name selects exactly its tasks."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from itertools import product

@@ -1,7 +1,5 @@
 """What a command says that finds no daemon to talk to."""
 
-from __future__ import annotations
-
 import os
 import socket
 import tempfile

@@ -1,7 +1,5 @@
 """What a worker's board shows of its pool's turn. Daemon tests show that the turn excludes other workers."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from chronosd.ipc import last_attempt_lock as last_attempt_lock

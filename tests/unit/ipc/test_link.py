@@ -1,7 +1,5 @@
 """The line between supervisor and worker: whole messages, nobody waits, the other end's death is told."""
 
-from __future__ import annotations
-
 import os
 import select
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Any value can be logged, with its passwords masked."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A line has a limited length, and its priority under the journal."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -1,7 +1,5 @@
 """The sink never waits for its reader, and never fails."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

@@ -1,7 +1,5 @@
 """What the supervisor decides without anybody's help: restarts, settlements, grace."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 from typing import Any

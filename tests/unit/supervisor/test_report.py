@@ -1,7 +1,5 @@
 """What systemd is told while the daemon runs: signs of life only while there is progress, and more time."""
 
-from __future__ import annotations
-
 import os
 import socket
 import uuid

@@ -1,7 +1,5 @@
 """When deleted files are restored, with the instants of the checks given."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """Signals as the supervisor gets to see them. In processes of their own: dispositions are a process's."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

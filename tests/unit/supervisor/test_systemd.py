@@ -1,7 +1,5 @@
 """systemd's notification protocol: what is sent, and that nothing about it can hurt."""
 
-from __future__ import annotations
-
 import os
 import socket
 import uuid

@@ -1,7 +1,5 @@
 """An inline task that is cancelled in a wait or a retry cleans up, as it does in a worker."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

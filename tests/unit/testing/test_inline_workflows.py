@@ -1,7 +1,5 @@
 """Recording clients keep the options of workflows, report failed members, and show and cancel workflows."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime, timedelta
 

@@ -1,7 +1,5 @@
 """The recording clients check and record the limits and pauses of single keys."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of handlers with steps."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any

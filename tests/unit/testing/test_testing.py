@@ -1,7 +1,5 @@
 """The tools for applications' tests: the worker's validation and outcomes, without a queue."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """Arguments and results as JSON bytes: what is written, what is refused and where it says the fault lies."""
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import json

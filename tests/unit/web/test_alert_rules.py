@@ -1,7 +1,5 @@
 """Every shipped alert rule, evaluated by Prometheus's own tool: when it fires, and when it must not."""
 
-from __future__ import annotations
-
 import subprocess
 from typing import NamedTuple
 

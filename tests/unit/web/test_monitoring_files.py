@@ -1,7 +1,5 @@
 """The alert rules and the dashboard that are shipped: they can be read, and ask for what is exported."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,8 +1,6 @@
 """A task is cancelled, or its lease is in doubt, while a worker has it: buffered, about to begin, running;
 without Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """How many tasks a cycle fetches of queues that are paused or have limits."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

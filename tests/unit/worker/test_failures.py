@@ -1,7 +1,5 @@
 """How long a worker leaves alone what fails, and when its supervisor concludes that it cannot fetch."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

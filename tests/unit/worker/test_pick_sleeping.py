@@ -1,7 +1,5 @@
 """Which sleeping queues an idle worker asks."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

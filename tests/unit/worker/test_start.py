@@ -1,7 +1,5 @@
 """Which last attempts take their pool's turn, and how long the others are postponed."""
 
-from __future__ import annotations
-
 import time
 from types import SimpleNamespace
 

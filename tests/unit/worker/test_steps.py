@@ -1,7 +1,5 @@
 """What handlers store, on its way into a cycle and out of it. (With a real worker: tests/daemon.)"""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

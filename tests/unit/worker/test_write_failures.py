@@ -1,7 +1,5 @@
 """When runs that wait for their own writes make their worker count as one that cannot fetch."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

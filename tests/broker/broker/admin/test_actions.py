@@ -1,7 +1,5 @@
 """What an operator does: run_task.lua, delete.lua, and the pages in which the many are moved."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

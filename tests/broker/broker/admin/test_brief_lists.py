@@ -1,7 +1,5 @@
 """Listings of tasks with long messages: they show the same facts, and transfer only a small part."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

@@ -1,7 +1,5 @@
 """Who works on a queue: groups and consumers as they are shown."""
 
-from __future__ import annotations
-
 from chronosd.broker.admin import inspect
 from chronosd.broker.admin.consumers import QueueDetails, queue_details
 from tests.support.queues.bench import Bench

@@ -1,7 +1,5 @@
 """Looking at queues: counts, pages of every state, one task, and everything that may be broken about them."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

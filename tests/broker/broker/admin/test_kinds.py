@@ -1,7 +1,5 @@
 """Whose declarations apply when daemons publish different ones."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

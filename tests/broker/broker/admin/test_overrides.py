@@ -1,7 +1,5 @@
 """Limits and pauses of single keys: what a fetch delivers, what is rejected, and what stays in Redis."""
 
-from __future__ import annotations
-
 import uuid
 
 import pytest

@@ -1,7 +1,5 @@
 """Schedules that programs store, pause and delete, on one server and on a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

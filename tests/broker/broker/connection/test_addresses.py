@@ -1,7 +1,5 @@
 """Names of servers, with a name service that lies down: what was once found is not forgotten."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

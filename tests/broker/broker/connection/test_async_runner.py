@@ -1,7 +1,5 @@
 """AsyncRunner: shared connection, deadlines, cancellation, blocked loops."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine

@@ -1,7 +1,5 @@
 """What is said to a real cluster: to each node what concerns its slots."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import subprocess

@@ -1,7 +1,5 @@
 """What the server's errors mean: each is caused on a real server, and sorted into what to do about it."""
 
-from __future__ import annotations
-
 import gc
 import os
 import socket

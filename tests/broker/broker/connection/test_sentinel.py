@@ -1,7 +1,5 @@
 """``redis+sentinel://``: the server is where the sentinels say, also after a failover."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """SyncRunner: deadlines, resends, threads, forks."""
 
-from __future__ import annotations
-
 import gc
 import itertools
 import os

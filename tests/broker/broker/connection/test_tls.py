@@ -1,7 +1,5 @@
 """``rediss://``: both runners over TLS, and what they must not trust."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """The attempts that a task keeps, and how programs read them."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

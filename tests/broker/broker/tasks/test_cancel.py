@@ -1,7 +1,5 @@
 """Cancelling: what waits is taken away, what runs is marked, and no way leads back to another run."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``on_dead_letter``: the task that follows every dead letter, enqueued by the script that archives."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

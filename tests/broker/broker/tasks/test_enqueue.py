@@ -1,7 +1,5 @@
 """Storing tasks: enqueue.lua, register_queues."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The keys by which equal arguments find each other: their lifetime, and other versions' keys."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from hashlib import sha256
 

@@ -4,8 +4,6 @@ Each is held to the same table: a run that owns its task, a second call, an owne
 that was deleted or broken meanwhile. Ids that chronos-go stores anew: test_go_interop.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Chains, groups and dead letters whose queues are on several nodes of a cluster."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

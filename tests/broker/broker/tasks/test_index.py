@@ -1,7 +1,5 @@
 """The order in which a queue with keys or priorities delivers, and the repair of its index."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

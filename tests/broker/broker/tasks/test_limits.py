@@ -1,7 +1,5 @@
 """What may start of a queue with limits: fetch.lua, count_startable.lua, the arithmetic of both."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The supervisor's rounds: forward.lua, renew_leases.lua, trim.lua, drop_consumer.lua, claim_for."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

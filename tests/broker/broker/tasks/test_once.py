@@ -1,7 +1,5 @@
 """A call whose reply is lost is sent again, and takes effect once, whatever its task has done meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from time import monotonic

@@ -4,8 +4,6 @@ A state machine plays the producers, several workers (of which some die, stall a
 supervisor's rounds, an operator and a chronos-go server against a real server, and looks after every step.
 """
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The key, priority and expiry of every task of a workflow, and callbacks that run although members fail."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """Schedules on a real server: their ids and the three scripts."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What becomes of the tasks of a dead owner: settle, recover, read_pending.lua and read_entries.lua."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping

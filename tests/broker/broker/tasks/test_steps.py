@@ -1,7 +1,5 @@
 """What attempts store with their tasks, in Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

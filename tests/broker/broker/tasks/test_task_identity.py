@@ -1,7 +1,5 @@
 """One task and its id: conflicts, due times, and the state that is shown."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Unique tasks: enqueue.lua, and what becomes of the lock in every other script."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass

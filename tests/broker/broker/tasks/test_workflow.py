@@ -1,7 +1,5 @@
 """What follows a success (retain.lua, follow.lua): chains go on, groups count, and nothing happens twice."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Cancelling archives a waiting task that has steps, so that it can be seen and resumed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

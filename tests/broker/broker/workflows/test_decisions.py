@@ -1,7 +1,5 @@
 """Which dead letters are decisions follows from what is stored of them and of their parents."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The dead letters of failed clean-ups and of tasks that have compensated, and clean-ups in place."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

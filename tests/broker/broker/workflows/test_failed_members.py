@@ -1,7 +1,5 @@
 """Members of groups that fail for good: the group waits for them, and ends with the last word about them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The end of a parent cancels the children in its open waits, and no others."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosd import Group, State

@@ -1,7 +1,5 @@
 """A chain or group is found and cancelled as a whole, by any of its ids, with or without a record."""
 
-from __future__ import annotations
-
 import json
 import uuid
 

@@ -1,7 +1,5 @@
 """Which value `chronosd task signal` sends, depending on its argument and its stdin."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tasks in a table of the application's database: written with its transaction, sent after it, each once."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

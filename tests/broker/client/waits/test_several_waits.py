@@ -1,7 +1,5 @@
 """A task with several open waits wakes at any of their events, and takes only signals that it can use."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 

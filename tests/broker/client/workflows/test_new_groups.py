@@ -1,7 +1,5 @@
 """Groups come into being (open_group.lua, stage_group.lua): as a whole or not at all."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor

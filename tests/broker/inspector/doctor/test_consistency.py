@@ -1,7 +1,5 @@
 """What `doctor` finds: every way in which a task can be misplaced, and that its remedy mends it."""
 
-from __future__ import annotations
-
 import shlex
 import threading
 import time

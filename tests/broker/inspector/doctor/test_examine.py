@@ -1,7 +1,5 @@
 """What doctor says of a server and its queues, one planted fault at a time."""
 
-from __future__ import annotations
-
 import re
 import time
 import tracemalloc

@@ -1,7 +1,5 @@
 """What daemons write for the console while there is one: what they do, and what has ended."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """The supervisor counts for dead workers: each end once, whether the worker had counted it or not."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Daemons with different files agree on the limits per key; the supervisor's loop over indexed queues."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

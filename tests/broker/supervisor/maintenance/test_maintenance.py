@@ -1,7 +1,5 @@
 """Maintenance loops on a real server, each driven by hand, with the clock in the test's hand."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

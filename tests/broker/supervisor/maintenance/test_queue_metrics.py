@@ -1,7 +1,5 @@
 """The supervisor reads the queues: for the web process, and to warn of those that no daemon serves."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Paused queues, queues with limits, cancelled tasks: what the supervisor reads and tells the workers."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Schedulers, driven by hand against a real server."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from dataclasses import replace

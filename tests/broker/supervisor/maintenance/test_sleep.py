@@ -1,7 +1,5 @@
 """Queues sleep until the server reports a write. The test moves the supervisor's clock."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress

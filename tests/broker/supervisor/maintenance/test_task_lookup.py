@@ -1,7 +1,5 @@
 """Finds the task ids of entries, for the log."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosd.broker.admin import inspect

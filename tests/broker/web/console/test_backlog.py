@@ -1,7 +1,5 @@
 """The section Backlog on the page of a queue."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections import Counter

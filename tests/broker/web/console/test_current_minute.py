@@ -1,7 +1,5 @@
 """The console shows the current minute: from the daemons' reports to the charts and the table of kinds."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

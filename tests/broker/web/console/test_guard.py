@@ -1,7 +1,5 @@
 """Who gets into the console, by which way, and what is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Long actions of the console: one at a time, and none goes on when the web process ends."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """The table of kinds: from the counters of several daemons, through the history, to the page."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The page of a kind: its charts, errors, options and records."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

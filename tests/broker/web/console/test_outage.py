@@ -1,7 +1,5 @@
 """The console's pages while Redis does not answer, when nothing has changed, and with a wrong clock."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

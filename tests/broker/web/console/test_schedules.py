@@ -1,7 +1,5 @@
 """The page Schedules: a schedule's latest task, its outcome, and the time zone of its row."""
 
-from __future__ import annotations
-
 import html
 import re
 

@@ -1,7 +1,5 @@
 """How pages and commands show a completed task that has only sent Celery's message."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

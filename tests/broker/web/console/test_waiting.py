@@ -1,7 +1,5 @@
 """How the console and `task ls` list waiting tasks, show their steps, and send them signals."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import json

@@ -1,7 +1,5 @@
 """How commands are shared out among the nodes of a cluster, which are played by the tests."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """URLs of servers are read as redis-py reads them, and so are those of Valkey's clients and Celery."""
 
-from __future__ import annotations
-
 import pytest
 from redis.connection import parse_url
 

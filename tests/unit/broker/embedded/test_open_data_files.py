@@ -1,7 +1,5 @@
 """A real server's data outlasts the deletion of its files, and is never replaced by older data."""
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

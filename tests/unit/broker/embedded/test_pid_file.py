@@ -1,7 +1,5 @@
 """A start warns of data that was copied from under a running server, and of no other data."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 

@@ -1,7 +1,5 @@
 """Sockets in directories that every user can write to: who put them there decides whether they are used."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

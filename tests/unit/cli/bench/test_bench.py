@@ -1,7 +1,5 @@
 """What ``chronosd bench`` makes of its measurements, and the parts that measure without a daemon."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

@@ -1,7 +1,5 @@
 """The demo's summary reads well, and the files of ``demo --console`` do not grow without limit."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

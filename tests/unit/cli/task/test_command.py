@@ -1,7 +1,5 @@
 """What `chronosd task show` prints of a task that has failed."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

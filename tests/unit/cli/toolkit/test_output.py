@@ -1,7 +1,5 @@
 """What commands print, and that nothing in Redis can play with the terminal."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosd.cli.toolkit import output

@@ -1,7 +1,5 @@
 """Sentences are broken at spaces, and commands are not."""
 
-from __future__ import annotations
-
 import pytest
 
 from chronosd.cli.toolkit.wrap import wrapped

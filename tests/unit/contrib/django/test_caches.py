@@ -1,7 +1,5 @@
 """Which of Django's caches would delete the tasks."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from types import SimpleNamespace

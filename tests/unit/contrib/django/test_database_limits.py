@@ -1,7 +1,5 @@
 """Which databases cannot serve as many tasks as the workers run."""
 
-from __future__ import annotations
-
 import copy
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """The Django helpers, with a real Django on a SQLite file."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import unittest

@@ -1,7 +1,5 @@
 """The frames of an attempt's branches."""
 
-from __future__ import annotations
-
 import asyncio
 import types
 

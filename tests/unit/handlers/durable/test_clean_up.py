@@ -1,7 +1,5 @@
 """The notes of a handler that names the cancellation, and what a cancelled task does with them."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress

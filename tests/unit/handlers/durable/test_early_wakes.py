@@ -1,7 +1,5 @@
 """Which sleeps end early because the handler may have had more to do, and which are final."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from contextvars import Context

@@ -1,7 +1,5 @@
 """When the attempt of an async handler sleeps. That rests on private parts of asyncio, in every Python."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

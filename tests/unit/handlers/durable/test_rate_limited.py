@@ -1,7 +1,5 @@
 """`RateLimited` ends the attempt like a wait, so that no step undoes the work of a task that continues."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A result that chronosd refuses ends the attempt, and a progress report never does."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """A replay gives concurrent branches their results and errors in the order of the first attempt."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from contextvars import Context

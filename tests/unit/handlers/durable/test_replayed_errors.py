@@ -1,7 +1,5 @@
 """What a handler may do with the error of a step: collect it, act on it, and read what is attached to it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """A replay gets the errors that steps have raised, and a retry calls again what has failed its attempt."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

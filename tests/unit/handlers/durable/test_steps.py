@@ -1,7 +1,5 @@
 """What a handler may store, and what it gets back. Without a worker: steps are kept in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable

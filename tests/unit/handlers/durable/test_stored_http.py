@@ -1,7 +1,5 @@
 """What a replayed HTTP error keeps of its headers and body, and what of a request never reaches Redis."""
 
-from __future__ import annotations
-
 import contextlib
 import email
 import io

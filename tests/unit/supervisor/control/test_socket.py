@@ -1,7 +1,5 @@
 """Answers of the control socket, without a daemon."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """When the passes of janitor and forwarder end, and when the next one comes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

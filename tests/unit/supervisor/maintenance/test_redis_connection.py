@@ -1,7 +1,5 @@
 """How the supervisor probes for Redis, and logs an outage."""
 
-from __future__ import annotations
-
 import errno
 import os
 from unittest import mock

@@ -1,7 +1,5 @@
 """What becomes of triggers that are noticed late: pure, with the clock in the test's hand."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import pytest

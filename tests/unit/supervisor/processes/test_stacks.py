@@ -1,7 +1,5 @@
 """Where a worker is: threads and coroutines, as they are logged and kept with a task."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """The socket of the web process, and when that process is forked."""
 
-from __future__ import annotations
-
 import time
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection

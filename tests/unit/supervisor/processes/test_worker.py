@@ -1,7 +1,5 @@
 """Orders that a worker's link has no room for are kept, and offered again until it takes them."""
 
-from __future__ import annotations
-
 import time
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """What the supervisor's parts do with a new configuration, or with one that is refused."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Which text the hooks in ``logging`` collect, and for which attempt."""
 
-from __future__ import annotations
-
 import json
 import logging
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Awaiting a coroutine step by step, so that the board knows which task has the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from collections.abc import AsyncGenerator, Generator

@@ -1,7 +1,5 @@
 """Running handlers on a real loop with a real board, without Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """The wait for a SIGTERM that reaches a worker later than the child of its handler."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

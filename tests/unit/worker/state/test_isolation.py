@@ -1,7 +1,5 @@
 """How long a worker waits until it can run a task alone, and how often."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -1,7 +1,5 @@
 """The parts of a worker's state, each without Redis, and the rule that only a part changes its attributes."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 from types import SimpleNamespace
