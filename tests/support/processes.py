@@ -105,7 +105,7 @@ def cpu_s(pid: int) -> float:
     """The CPU time of a process and all its descendants, running or reaped."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return 0.0
     ticks = sum(map(int, fields[11:15]))  # utime, stime, cutime and cstime
     return ticks / os.sysconf("SC_CLK_TCK") + sum(map(cpu_s, children_of(pid)))
@@ -119,7 +119,7 @@ def children_of(parent: int) -> list[int]:
             for task in Path(f"/proc/{parent}/task").iterdir()
             for pid in (task / "children").read_text().split()
         ]
-    except (FileNotFoundError, ProcessLookupError):  # a kernel without that file, or a thread that has ended
+    except FileNotFoundError, ProcessLookupError:  # a kernel without that file, or a thread that has ended
         try:
             return [child.pid for child in psutil.Process(parent).children()]
         except psutil.NoSuchProcess:

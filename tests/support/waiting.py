@@ -23,7 +23,7 @@ TOLERANCE = 5
 """A time limit of a second or more may be exceeded by this factor, which still catches a tenfold error."""
 
 
-def wait_until(condition: Callable[[], T], *, timeout_s: float = LONG_S, what: str = "") -> T:
+def wait_until[T](condition: Callable[[], T], *, timeout_s: float = LONG_S, what: str = "") -> T:
     """Polls *condition* until it is truthy; returns its value, or fails after *timeout_s*.
 
     The interval grows from 5 to 25 ms: many conditions read a whole log, and would keep a processor busy

@@ -79,7 +79,7 @@ def test_arguments_that_a_worker_accepts_get_no_warning(publish, stderr_of, func
     for payload in map(json.dumps, [*PAYLOADS, {"person": {"Name": "a"}}]):
         try:
             validate(payload.encode())
-        except (InvalidPayload, UnknownArguments):
+        except InvalidPayload, UnknownArguments:
             continue
         accepted.append(payload)
     assert {stderr_of("enqueue", "k", payload) for payload in accepted} == {""}

@@ -151,7 +151,7 @@ def test_clients_that_say_nothing_or_take_nothing_hold_nobody_and_are_dropped(on
 def _answers(one: Daemon) -> bool:
     try:
         return bool(one.ask("status")["ok"])
-    except (OSError, AssertionError):
+    except OSError, AssertionError:
         return False
 
 

@@ -58,7 +58,7 @@ class Boards:
         for path in paths:
             try:
                 board: Any = Board.open(path)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 continue  # not made yet, or gone by now
             cells = board.cells
             board.cells = _Slow(cells, board._task_rows_at)

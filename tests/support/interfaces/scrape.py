@@ -35,7 +35,7 @@ def get(where: str, path: str, timeout_s: float = LONG_S) -> tuple[int, str]:
         except urllib.error.HTTPError as error:
             with error:
                 return error.code, error.read().decode()
-        except (ConnectionError, urllib.error.URLError, HTTPException):
+        except ConnectionError, urllib.error.URLError, HTTPException:
             if time.monotonic() > until:
                 raise
             time.sleep(0.02)

@@ -41,7 +41,7 @@ def test_results_keep_the_order_of_the_operations():
 
 def test_a_round_trip_is_bounded_but_never_splits_the_commands_of_one_step():
     counts = [3000, 3000, 2000, 6000]
-    results, trips = drive(together(map(read_at_once, "abcd", counts)))
+    results, trips = drive(together(map(read_at_once, "abcd", counts, strict=False)))
     assert (results, list(map(len, trips))) == (counts, [5000, 3000, 6000])
 
 

@@ -9,12 +9,12 @@ from ipaddress import IPv4Address
 from pathlib import Path
 from re import Pattern
 from threading import Thread
-from typing import Annotated, Generic, NewType, TypeVar
+from typing import Annotated, Generic, NewType, TypeAliasType, TypeVar
 
 import pydantic
 import pytest
 from pydantic import BaseModel, PlainSerializer, TypeAdapter, WrapSerializer
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from chronosd.values.round_trip import encode_unchecked
 from chronosd.values.writers import writer_of

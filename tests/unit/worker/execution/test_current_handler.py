@@ -77,7 +77,7 @@ def test_exceptions_pass_in_and_out_with_their_traceback() -> None:
 
 def test_a_thrown_exception_has_only_the_handlers_frames() -> None:
     class Pause:
-        def __await__(self) -> Generator[str, None, None]:
+        def __await__(self) -> Generator[str]:
             yield "paused"
 
     async def handler() -> str:
@@ -115,7 +115,7 @@ def test_closing_closes_the_coroutine() -> None:
     closed: list[str] = []
 
     class Pause:
-        def __await__(self) -> Generator[None, None, None]:
+        def __await__(self) -> Generator[None]:
             yield
 
     async def handler() -> None:
@@ -131,7 +131,7 @@ def test_closing_closes_the_coroutine() -> None:
 
 
 def test_async_generators_context_managers_and_task_groups_work_inside() -> None:
-    async def numbers() -> AsyncGenerator[int, None]:
+    async def numbers() -> AsyncGenerator[int]:
         for i in range(3):
             await asyncio.sleep(0)
             yield i
@@ -154,7 +154,7 @@ def test_async_generators_context_managers_and_task_groups_work_inside() -> None
 def test_an_abandoned_async_generator_is_closed_with_its_loop() -> None:
     closed: list[str] = []
 
-    async def numbers() -> AsyncGenerator[int, None]:
+    async def numbers() -> AsyncGenerator[int]:
         try:
             yield 1
             yield 2
