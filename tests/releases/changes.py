@@ -12,4 +12,6 @@ class Change(NamedTuple):
     """The same for observed.txt. A change of behaviour may have no such line in either file."""
 
 
-CHANGES = ()
+CHANGES = (
+    Change("use Python before 3.14, or a library before its latest minor release"),
+)
