@@ -8,7 +8,7 @@ costly suite. ``--all`` or a path selects everything. Tests get these markers he
 ``quick``   unit tests that are not slow, start no process, open no connection and need nothing more
 ``core``    the tests in `CORE`, except those in `COSTLY` and ``tests/unit/docs``
 ``costly``  the tests in `COSTLY`
-``once``    core and costly tests outside ``tests/daemon``: the default of ``.ci/run`` runs them on one Python
+``once``    costly tests outside ``tests/daemon``: the default of ``.ci/run`` runs them on one Python
 
 Both suites contain only tests of the gate that need nothing more, and only quick unit tests.
 """
@@ -111,7 +111,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     quick = is_unit and not slow and not needs
     is_eligible = quick if item.nodeid.startswith("tests/unit/") else gate and not needs
     suites = {suite: is_eligible and _is_listed(suite, item.nodeid) for suite in _INCLUDED}
-    once = any(suites.values()) and not item.nodeid.startswith("tests/daemon/")
+    once = suites["costly"] and not item.nodeid.startswith("tests/daemon/")
     for name, applies in {"needs": needs, "gate": gate, "quick": quick, "once": once, **suites}.items():
         if applies:
             item.add_marker(name)
