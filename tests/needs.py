@@ -41,9 +41,8 @@ NEEDS: dict[str, Callable[[], object]] = {
         and (shutil.which("postgres") or glob.glob("/usr/lib/postgresql/*/bin/postgres"))
         and _has("asyncpg", "psycopg", "psycopg2", "pymysql")
     ),
-    "django6": lambda: _has("django.tasks"),
     "django_celery_beat": lambda: _has("django_celery_beat"),
-    "django_sources": lambda: _has("django.tasks") and "DJANGO_SOURCES" in os.environ,
+    "django_sources": lambda: "DJANGO_SOURCES" in os.environ,
     "frameworks": lambda: _has("boto3", "fastapi", "flask"),
     "git": lambda: shutil.which("git"),
     "jq": lambda: shutil.which("jq"),

@@ -26,14 +26,12 @@ class Peer:
 
     packages: tuple[str, ...]
     tasks: int
-    python: tuple[int, int] = (3, 9)
-    """The oldest Python it runs on."""
 
 
 PEERS = {
     OURS: Peer((), 50_000),
     "bullmq": Peer(("bullmq", "ioredis"), 30_000),
-    "ardiq": Peer(("ardiq", "uvloop"), 30_000, (3, 12)),
+    "ardiq": Peer(("ardiq", "uvloop"), 30_000),
     "dramatiq": Peer(("dramatiq[redis]", "hiredis"), 10_000),
     "taskiq": Peer(("taskiq", "taskiq-redis", "hiredis", "uvloop"), 10_000),
     "saq": Peer(("saq[redis,hiredis]", "typing_extensions", "uvloop"), 8_000),
@@ -61,15 +59,15 @@ def interpreter(name: str) -> str:
     """The Python of a peer's environment, which is created at first use."""
     if name == OURS:
         return sys.executable
-    return environment(name, PEERS[name].packages, PEERS[name].python)
+    return environment(name, PEERS[name].packages)
 
 
-def environment(name: str, packages: Sequence[str], oldest: tuple[int, int] = (3, 9)) -> str:
+def environment(name: str, packages: Sequence[str]) -> str:
     """The Python of an environment with only these packages, which is created at first use."""
     place = CACHE / name
     ready = place / "ready"
     if not ready.exists() or ready.read_text() != " ".join(packages):
-        quietly(python(oldest), "-m", "venv", "--clear", str(place))
+        quietly(sys.executable, "-m", "venv", "--clear", str(place))
         quietly(str(place / "bin/python"), "-m", "pip", "install", *packages)
         ready.write_text(" ".join(packages))
     return str(place / "bin/python")
@@ -86,25 +84,6 @@ def libraries(name: str, packages: Sequence[str]) -> Path:
         quietly(sys.executable, "-m", "pip", "install", "-U", "-t", str(place), *packages)
         (place / "ready").touch()
     return place
-
-
-def python(oldest: tuple[int, int]) -> str:
-    """A Python of at least that version."""
-    if sys.version_info[:2] >= oldest:
-        return sys.executable
-    names = [f"python3.{minor}" for minor in range(14, oldest[1] - 1, -1)]
-    pyenv = sorted(Path.home().glob(".pyenv/versions/3.*/bin/python"))
-    for candidate in [*names, *map(str, pyenv)]:
-        found = shutil.which(candidate)
-        if found and version(found) >= oldest:
-            return found
-    raise RuntimeError(f"needs Python {oldest[0]}.{oldest[1]}")
-
-
-def version(binary: str) -> tuple[int, int]:
-    words = [binary, "-c", "import sys; print(*sys.version_info[:2])"]
-    said = subprocess.run(words, capture_output=True, text=True, check=False).stdout.split()
-    return (int(said[0]), int(said[1])) if len(said) == 2 else (0, 0)  # a shim without a version behind it
 
 
 def quietly(*words: str, cwd: Path | None = None) -> None:

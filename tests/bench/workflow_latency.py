@@ -67,7 +67,7 @@ def _of_celery():
 
 
 def _of_dbos():
-    python = peer_setup.environment("dbos", ["dbos"], (3, 10))
+    python = peer_setup.environment("dbos", ["dbos"])
     with database("postgresql") as postgresql:
         return _printed(python, "dbos_app.py", f"postgresql://shop@/postgres?host={postgresql.folder}")
 

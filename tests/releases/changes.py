@@ -12,6 +12,4 @@ class Change(NamedTuple):
     """The same for observed.txt. A change of behaviour may have no such line in either file."""
 
 
-CHANGES = (
-    Change("use Python before 3.14, or a library before its latest minor release"),
-)
+CHANGES = (Change("use Python before 3.14, or a library before its latest minor release"),)

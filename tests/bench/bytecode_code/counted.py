@@ -29,7 +29,6 @@ def bytecodes_of(function):
 
 def _start():
     _counts.clear()
-    sys._getframe().f_trace_opcodes = True  # Python 3.12 reports none unless a frame has asked before
     sys.settrace(_enter)
 
 

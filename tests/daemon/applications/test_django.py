@@ -185,7 +185,6 @@ def own_options(context):
 """
 
 
-@pytest.mark.django6
 def test_signals_context_and_log_of_djangos_tasks_are_those_of_the_call(daemon):
     one = daemon(
         django="mysite.settings", config={"handlers": {}}, queues=["default", "emails"], timeout="2s"
@@ -211,7 +210,6 @@ def test_signals_context_and_log_of_djangos_tasks_are_those_of_the_call(daemon):
     assert one.log_text().count(line) == len(one.log_records(line)) == 1
 
 
-@pytest.mark.django6
 @pytest.mark.parametrize(("backend", "status"), [("Immediate", "SUCCESSFUL"), ("Dummy", "READY")])
 def test_the_backends_for_tests_accept_max_retry(daemon, backend, status):
     one = daemon()

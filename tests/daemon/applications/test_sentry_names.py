@@ -1,7 +1,6 @@
 """The names that Sentry's events get, in a Django project whose tasks run queries."""
 
 import json
-from importlib.metadata import version
 
 import pytest
 
@@ -11,7 +10,6 @@ from tests.support.lines import complete_lines
 from tests.support.manual.documents import blocks
 from tests.support.waiting import wait_until
 
-START = "start_transaction" if version("sentry-sdk").startswith("2.") else "start_span"
 SETTINGS = """
 del TASKS
 import json, sentry_sdk
@@ -25,7 +23,7 @@ def note(event, hint):
 
 sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Discard, before_send=note, traces_sample_rate=%r)
 """
-TASKS = f"""
+TASKS = """
     import sentry_sdk
     from asgiref.sync import sync_to_async
     from chronosd import handler
@@ -65,7 +63,7 @@ TASKS = f"""
 
     @handler("span")
     def span():
-        with sentry_sdk.{START}(name="chosen"):
+        with sentry_sdk.start_span(name="chosen"):
             query()
             sentry_sdk.capture_message("within")
 
@@ -80,7 +78,7 @@ def start(daemon, client):
     def start(sample_rate, **keys):
         one = daemon(config={"django": "mysite.settings", "handlers": {}, **keys})
         (recipe,) = (block for block in blocks("runtime", "python") if "start_span" in block)
-        files = {"tasks.py": TASKS, "tracing.py": "import sentry_sdk\n" + recipe.replace("start_span", START)}
+        files = {"tasks.py": TASKS, "tracing.py": "import sentry_sdk\n" + recipe}
         write_project(one.directory, files, SETTINGS % sample_rate)
         (one.directory / "events").touch()
         return Application(one.start(), client)

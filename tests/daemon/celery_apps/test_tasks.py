@@ -88,7 +88,6 @@ def test_celery_s_own_worker_ends_the_scenarios_in_the_same_way(project, proxy):
 
 
 def test_sys_exit_counts_as_a_lost_worker(running):
-    """Not among the scenarios: with billiard 4.3, the worker of Celery 5.3 leaves this result pending."""
     assert running.script("found = outcome(exits.delay())") == ["FAILURE", "WorkerLostError"]
 
 

@@ -326,7 +326,6 @@ def test_a_worker_publishes_the_types_and_the_fields_that_have_serializers(inspe
     assert published.types == {"account": "Account", "day": "date"}
 
 
-@pytest.mark.django6
 def test_a_task_of_django_gets_the_options_of_its_enqueue_but_a_call_by_name_does_not(
     daemon, inspector, redis_url, namespace
 ):

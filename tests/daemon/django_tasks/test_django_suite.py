@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.apps.django_suite import copy_suite
 from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import LONG_S
 
@@ -40,8 +41,6 @@ IN_ONE_PROCESS = {
 def test_djangos_tests_of_its_backends_pass_but_for_those_that_ask_for_one_process(
     daemon: Callable[..., Daemon],
 ) -> None:
-    from tests.support.apps.django_suite import copy_suite  # an older Django cannot import it
-
     one = daemon(handlers="", config={"django": "suite_settings", "handlers": {}})
     copy_suite(Path(os.environ["DJANGO_SOURCES"]), one.directory)
     text = one.config_path.read_text()

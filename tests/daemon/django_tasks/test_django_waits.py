@@ -4,8 +4,6 @@ import pytest
 
 from tests.support.apps.django_project import manage, run_in_project, write_project
 
-pytestmark = pytest.mark.django6
-
 TASKS = """
 from django.contrib.contenttypes.models import ContentType
 from django.tasks import task

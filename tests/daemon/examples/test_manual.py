@@ -91,7 +91,7 @@ class Answer(SimpleNamespace):
 
 
 class SelfClosing(sqlite3.Connection):
-    """An example's database lives as long as its names. Since Python 3.13, an unclosed one warns."""
+    """An example's database lives as long as its names. An unclosed one warns."""
 
     def __del__(self) -> None:
         self.close()

@@ -2,7 +2,6 @@
 
 import json
 
-import django
 import pytest
 
 from tests.daemon.frameworks.conftest import poll
@@ -74,17 +73,13 @@ def site(project, proxy):
     site.python("manage.py", "startapp", "shop")
     site.write_examples()
     site.append("shop/tasks.py", FURTHER_TASKS)
-    if django.VERSION < (5, 1):  # as the page says; `Project` has set `workers: 1`
-        site.append("mysite/settings.py", 'del DATABASES["default"]["OPTIONS"]\n')
-        site.append("chronos.yaml", "concurrency: 1\n")
     return site
 
 
 @pytest.mark.slow(in_gate=True)
 def test_a_burst_of_writing_tasks_causes_neither_a_failure_nor_a_warning(site):
     one = site.daemon
-    before_5_1 = "workers: 1\nconcurrency: 1\n" * (django.VERSION < (5, 1))
-    one.config_path.write_text(blocks("django", "yaml")[0] + before_5_1)  # with the page's own server
+    one.config_path.write_text(blocks("django", "yaml")[0])  # with the page's own server
     site.append("shop/tasks.py", WRITING_TASK)
     site.python("manage.py", "migrate")
     report = json.loads(site.python("manage.py", "chronosd", "check", "--json"))

@@ -53,7 +53,7 @@ HANDLERS = """
             return connection.sock is not None
 
     def take_steps(task):
-        caches["default"] = imported  # asgiref 3.12 hides it from other threads; older versions do not
+        caches["default"] = imported  # asgiref hides it from other threads
         for number in itertools.count():
             task.step(f"step{number}", pathlib.Path("stepped").touch)
             time.sleep(0.1)

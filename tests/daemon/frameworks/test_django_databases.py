@@ -3,7 +3,6 @@
 import json
 import re
 
-import django
 import pytest
 
 from tests.support.apps.django_project import manage, write_project
@@ -43,7 +42,6 @@ def test_sqlite_is_named_once_although_each_pool_runs_one_task(daemon, preload):
 
 @pytest.mark.slow
 @pytest.mark.databases
-@pytest.mark.skipif(django.VERSION < (5, 1), reason="Django has a connection pool since 5.1")
 def test_a_pool_of_the_advised_size_serves_every_task_beside_the_outbox(daemon, client):
     one = daemon(config={"django": "mysite.settings", "handlers": {}, "concurrency": 6})
     with database("postgresql") as shop:

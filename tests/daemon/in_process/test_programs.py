@@ -302,7 +302,6 @@ connections.close_all()
     assert "Warning" not in errors
 
 
-@pytest.mark.django6
 def test_tasks_of_django_go_to_the_server_of_the_worker(program: StartProgram, tmp_path: Path) -> None:
     write_shop(tmp_path, "from django.tasks import task\n@task\ndef double(n):\n    return 2 * n\n")
     body = """

@@ -39,7 +39,7 @@ def until(condition):
     return value
 
 def outcome(result):
-    '''Polls, because the subscription of `get` can miss a result in Celery 5.3.'''
+    '''Waits for a result; returns its state, and its value or the name of its error.'''
     until(result.ready)
     value = result.result
     return [result.state, type(value).__name__ if isinstance(value, BaseException) else value]

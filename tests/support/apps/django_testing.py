@@ -4,7 +4,6 @@ DJANGO = {
     "chronos.yaml": "django: settings\nqueues: default\nlifespan: shop.tasks:lifespan",
     "settings.py": """
         INSTALLED_APPS = ["shop"]
-        USE_TZ = True  # Django 4.2 warns without it
         DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
         # a file, because Django never closes a database in memory
         DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "TEST": {"NAME": "test.db"}}}

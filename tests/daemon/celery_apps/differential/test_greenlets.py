@@ -2,7 +2,6 @@
 
 import textwrap
 
-import celery
 import pytest
 
 from tests.support.apps.celery_deployment import GREEN
@@ -171,12 +170,12 @@ def test_a_stopped_task_ends_alone(start, stop, expected):
 
 
 @pytest.mark.slow
-def test_a_time_limit_sends_task_failure_only_since_celery_5_7(start):
+def test_a_time_limit_sends_task_failure(start):
     side = start()
     found = side.script("found = outcome(limited.apply_async(task_id='victim'))")
     assert found == ["FAILURE", "TimeLimitExceeded"]
     side.stop()  # the signal follows the stored result
-    assert len(side.notes("task_failure", "victim")) == (1 if celery.VERSION >= (5, 7) else 0)
+    assert len(side.notes("task_failure", "victim")) == 1
 
 
 @pytest.mark.slow
@@ -186,15 +185,8 @@ def test_a_task_that_is_not_acknowledged_at_its_time_limit_runs_again(start):
         found = outcome(stays_unacknowledged.apply_async(task_id="victim", link_error=quick_errback.s()))
     """)
     assert found == ["FAILURE", "TimeLimitExceeded"]
-    is_held = side.differs("a greenlet is requeued sooner", celery=celery.VERSION < (5, 7), chronosd=False)
-    if is_held:
-        side.script("outcome(limited.delay())")  # a requeued task would start meanwhile
-        assert side.ledger.starts()["victim"] == 1
-    else:
-        wait_until(lambda: len(side.notes("errback", "victim")) >= 2)
+    wait_until(lambda: len(side.notes("errback", "victim")) >= 2)
     (side.directory / "over").touch()
-    if is_held:
-        side.redeploy()
     wait_until(lambda: side.notes("ended", "victim"))
 
 

@@ -1,6 +1,6 @@
 """A daemon gives an application the lifecycle that it has under Celery, with a bare file and with ``init``'s.
 
-`tests.support.lifecycle` describes the method. The tests that run Celery's worker need Celery 5.6 or later.
+`tests.support.lifecycle` describes the method.
 """
 
 import uuid

@@ -29,11 +29,8 @@ def test_celery_decides_between_the_ignore_result_of_a_task_and_that_of_its_call
     ids = side.script(CALLS)
     wait_until(lambda: len(side.notes("ended", "-")) == len(ids))
     stored = side.script(f"found = [app.AsyncResult(task_id).result == 'token' for task_id in {ids}]")
-    version = tuple(side.script("import celery; found = celery.VERSION[:3]"))
-    call_wins = version >= (5, 6, 3)
-    sends_false = version < (5, 7)  # `send_task` without the option
     assert stored[:6] == [True, True, False, False, True, True]
-    assert stored[6:] == [False, call_wins and sends_false, False, False, call_wins, call_wins]
+    assert stored[6:] == [False, False, False, False, True, True]
     if not side.is_celery:
         with Inspector(side.redis_url, namespace=side.namespace, timeout=LONG_S) as inspector:
             wait_until(lambda: len(inspector.ended_tasks().tasks) == len(ids))

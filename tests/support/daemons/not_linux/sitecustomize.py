@@ -33,7 +33,7 @@ LINUX_ONLY = {
     fcntl: "F_SETSIG F_GETSIG F_SETPIPE_SZ F_GETPIPE_SZ F_ADD_SEALS F_SEAL_",
     mmap: "MAP_POPULATE MADV_DONTFORK MADV_DONTDUMP",
     os: "pidfd_ P_PIDFD memfd_ MFD_ eventfd timerfd_ sched_ O_PATH O_TMPFILE pipe2 posix_fallocate"
-    " posix_fadvise waitid fdatasync getrandom getresuid getresgid",
+    " posix_fadvise fdatasync getrandom getresuid getresgid",
     resource: "prlimit RUSAGE_THREAD",
     select: "epoll POLLRDHUP",
     signal: "SIGRT SIGPWR pidfd_ sigtimedwait sigwaitinfo",

@@ -6,7 +6,6 @@ import sqlite3
 from contextlib import closing
 from types import SimpleNamespace
 
-import django
 import pytest
 
 from chronosd.config.load import load
@@ -103,14 +102,10 @@ def test_a_file_without_write_permission_is_named_only_to_root(warnings, tmp_pat
     assert len(warnings(SQLITE)) == (os.geteuid() == 0)
 
 
-def test_the_advice_for_sqlite_is_an_option_only_if_django_has_it(warnings):
-    from django.db.backends.sqlite3.base import DatabaseWrapper
-
+def test_the_advice_for_sqlite_names_its_options(warnings):
     (warning,) = warnings(SQLITE, POOLS % 1)
-    has_option = hasattr(DatabaseWrapper, "transaction_modes")
-    assert ("transaction_mode" in warning) is has_option, django.VERSION
-    assert ("CONN_MAX_AGE" in warning) is has_option
-    assert warning.endswith("one worker with concurrency: 1, without pools") is not has_option
+    assert "transaction_mode" in warning
+    assert "CONN_MAX_AGE" in warning
 
 
 @pytest.mark.databases

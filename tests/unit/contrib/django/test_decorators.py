@@ -1,8 +1,5 @@
 """Which modules declare tasks, judged by their source code."""
 
-import ast
-import gc
-import sys
 from pathlib import Path
 
 import pytest
@@ -108,20 +105,3 @@ def test_a_call_that_need_not_declare_a_task_marks_a_script(script):
 def test_a_script_that_enqueues_a_task_declares_nothing():
     queueing = "from chronosd import handler\nfrom shop.mail import send\nlater = handler(send)"
     assert examine("from shop.queueing import later\nlater.enqueue()", queueing) is None
-
-
-def test_a_file_is_parsed_although_other_code_parses_meanwhile():
-    # During a collection another thread may run, and format a traceback. Python 3.11.7 raised SystemError.
-    interruptions = []
-
-    def interrupt(phase, info):
-        if not interruptions and sys._getframe(1).f_code is ast.parse.__code__:
-            interruptions.append(ast.parse("1"))
-
-    gc.collect()
-    gc.callbacks.append(interrupt)
-    try:
-        tree = Source("jobs", Path("jobs.py"), b"x = f(1)\n" * 5000).tree
-    finally:
-        gc.callbacks.remove(interrupt)
-    assert len(tree.body) == 5000

@@ -7,85 +7,52 @@ import pytest
 
 from chronosd.handlers.durable.branches import frames_of, gather_of, position
 
-READS = 2000
-"""Before Python 3.13, reading a running coroutine crashes only at some values of its call's counter."""
-
 
 def names(branch=None):
     return tuple(frame.f_code.co_name for frame in frames_of(branch or asyncio.current_task()))
 
 
-class Reader:
-    """Python cannot specialize a call of this object, so the call's counter passes through all its values."""
-
-    def __call__(self, branch=None):
-        return names(branch)
-
-
 async def coroutine():
-    read, found = Reader(), set()
-    for _ in range(READS):
-        found.add(read())
-    return found
+    return names()
 
 
 async def async_generator():
-    read, found = Reader(), set()
-    for _ in range(READS):
-        found.add(read())
-    yield found
+    yield names()
 
 
 @pytest.mark.parametrize(
     ("name", "start"), [("coroutine", coroutine), ("async_generator", lambda: anext(async_generator()))]
 )
-def test_a_branch_that_reads_its_own_frames_gets_the_outermost_and_does_not_crash(name, start):
+def test_a_branch_that_reads_its_own_frames_gets_the_outermost(name, start):
     async def main():
         return await asyncio.create_task(start())
 
-    assert asyncio.run(main()) == {(name,)}
+    assert asyncio.run(main()) == (name,)
 
 
-def test_a_branch_that_reads_its_own_frames_while_it_is_cancelled_does_not_crash():
+def test_a_branch_that_reads_its_own_frames_while_it_is_cancelled_gets_the_outermost():
     """An exception that is thrown into a task passes its outer coroutines without resuming them."""
 
     @types.coroutine
     def inner():
-        read, found = Reader(), set()
         try:
             yield
         except asyncio.CancelledError:
-            for _ in range(READS):
-                found.add(read())
-        return found
+            return names()
 
     async def outer():
         asyncio.current_task().cancel()
         return await inner()
 
-    assert asyncio.run(outer()) == {("outer",)}
+    assert asyncio.run(outer()) == ("outer",)
 
 
-def test_a_running_generator_that_reads_its_own_frames_does_not_crash():
-    """Only Python 3.11 runs a generator as a task, so a plain object stands in for the task."""
-
-    def generator():
-        read, found = Reader(), set()
-        for _ in range(READS):
-            found.add(read(branch))
-        yield found
-
-    running = generator()
-    branch = types.SimpleNamespace(get_coro=lambda: running, done=lambda: False)
-    assert next(running) == {("generator",)}
-
-
-def test_a_branch_that_has_ended_eagerly_has_no_frames_and_does_not_crash():
+def test_a_branch_that_has_ended_eagerly_has_no_frames():
     async def nothing():
         pass
 
     async def main():
-        asyncio.get_running_loop().set_task_factory(getattr(asyncio, "eager_task_factory", None))
+        asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
         branch = asyncio.create_task(nothing(), name="ended")
         await branch
         return names(branch), gather_of(branch), position(branch)

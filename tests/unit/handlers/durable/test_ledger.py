@@ -9,7 +9,7 @@ from chronosd.handlers.durable.taken_signals import TakenSignals
 
 
 def test_two_threads_that_first_use_the_taken_signals_at_once_get_the_same(monkeypatch):
-    """Since Python 3.12, a cached_property would build one for each, and both could take one value."""
+    """A cached_property would build one for each, and both could take one value."""
     both_are_building = threading.Barrier(2)
 
     def build_slowly(*args):

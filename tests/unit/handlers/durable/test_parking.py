@@ -288,8 +288,6 @@ def test_a_handler_that_a_test_calls_directly_raises_the_sleep():
 
 
 def test_a_sleep_after_a_failed_group_is_not_taken_for_the_cancellation_of_the_test():
-    """Before Python 3.13, a group that fails leaves a request for cancellation with its task."""
-
     async def handler(task):
         with contextlib.suppress(ExceptionGroup):
             async with asyncio.TaskGroup() as group:

@@ -205,7 +205,6 @@ def test_only_an_attempt_that_is_alone_in_its_process_inherits_and_owns_all_cach
         asyncio.run(check(board))
 
 
-@pytest.mark.django6
 def test_concurrent_attempts_do_not_share_an_unknown_task_backend():
     from django.tasks import TaskBackendHandler
     from django.tasks.backends.dummy import DummyBackend

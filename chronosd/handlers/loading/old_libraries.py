@@ -1,0 +1,15 @@
+"""Refuses an application that uses an old Django, Celery or Sentry."""
+
+from chronosd import versions
+from chronosd.config.schema import Config
+from chronosd.errors import ConfigError
+
+
+def check_libraries(config: Config) -> None:
+    """Raises ConfigError if the application has imported a library that is too old.
+
+    Celery matters only if the daemon runs its tasks: an application may keep Celery's own worker.
+    """
+    used = ("django", "sentry_sdk", *(["celery"] if config.adapted else []))
+    if problems := [config.import_problem(problem) for problem in versions.problems(*used)]:
+        raise ConfigError(problems)
