@@ -11,5 +11,5 @@ def check_libraries(config: Config) -> None:
     Celery matters only if the daemon runs its tasks: an application may keep Celery's own worker.
     """
     used = ("django", "sentry_sdk", *(["celery"] if config.adapted else []))
-    if problems := [config.import_problem(problem) for problem in versions.problems(*used)]:
+    if problems := [f"{config.path.name}: {problem}" for problem in versions.problems(*used)]:
         raise ConfigError(problems)
