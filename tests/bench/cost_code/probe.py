@@ -21,6 +21,7 @@ def resident_mib():
 def measure(app, count, server_pid):
     began_s = time.process_time()
     enqueue = __import__(app).enqueue
+    import_s = time.process_time() - began_s
     enqueue(*ARGUMENTS)
     start_s = time.process_time() - began_s
     for _ in range(WARM_UP):
@@ -30,7 +31,7 @@ def measure(app, count, server_pid):
     for _ in range(count):
         enqueue(*ARGUMENTS)
     client_s, server_s = time.process_time() - client_s, time.clock_gettime(server_clock) - server_s
-    print(f"start_cpu_ms={start_s * 1e3} memory_mib={resident_mib()}")
+    print(f"import_cpu_ms={import_s * 1e3} start_cpu_ms={start_s * 1e3} memory_mib={resident_mib()}")
     print(f"client_cpu_us={client_s / count * 1e6} server_cpu_us={server_s / count * 1e6}")
 
 
