@@ -12,4 +12,9 @@ class Change(NamedTuple):
     """The same for observed.txt. A change of behaviour may have no such line in either file."""
 
 
-CHANGES = (Change("use Python before 3.14, or a library before its latest minor release"),)
+CHANGES = (
+    Change("use Python before 3.14, or a library before its latest minor release"),
+    Change("run a step between a caught error and its `raise`, and rely on the retry"),
+    Change("have a fallback step after a failed step"),
+    Change("let a step's `RetryIn` pass a `finally` or `with` block that has steps"),
+)

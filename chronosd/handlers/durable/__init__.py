@@ -33,6 +33,7 @@ lease or the task's cancellation.
     replay_order        delivers concurrent outcomes in the order of their turns
     step_errors         replays errors, and forgets them for a retry
     caught_errors       finds the exceptions whose ``except`` or ``finally`` block begins a step
+    reactions           finds the later steps that may undo the work of a failed step
     error_codec         converts an error to JSON and back, with ``stored_stack``, ``stored_http`` and
                         ``placeholders``
     taken_signals       gives each value of a signal to one step

@@ -70,17 +70,16 @@ def test_a_collected_error_retries_no_step_outside_its_loop(is_gathered):
             errors = await asyncio.gather(*(error_of(task, mail) for mail in mails))
         else:
             errors = [await error_of(task, mail) for mail in mails]
-        await service.step(task, "audit")
         if errors[0]:
             raise errors[0]
 
     attempts = Attempts(handler)
     assert isinstance(attempts.one(), Failed)
     assert attempts.one() == Succeeded()
-    assert sorted(service.calls) == sorted(["charge", "cancel", *mails, "audit", *mails[::2]])
+    assert sorted(service.calls) == sorted(["charge", "cancel", *mails, *mails[::2]])
 
 
-def test_a_collected_error_that_other_steps_have_followed_is_retried_with_a_warning(caplog):
+def test_a_collected_error_that_other_steps_have_followed_is_not_retried():
     service = Service(a=1, b=1)
 
     def handler(task):
@@ -96,9 +95,9 @@ def test_a_collected_error_that_other_steps_have_followed_is_retried_with_a_warn
             raise errors["a"]
 
     attempts = Attempts(handler)
-    assert isinstance(attempts.one(), Failed)
-    assert (attempts.one(), service.calls) == (Succeeded(), [*"abab"])
-    assert [ACTED in text for text in caplog.messages] == [True]
+    outcome = attempts.one()
+    assert (type(outcome), service.calls) == (Rejected, [*"ab"])
+    assert "because step 'cancel a' came after the error" in outcome.error
 
 
 @pytest.mark.parametrize("rows", [lambda: io.StringIO("a\nb"), lambda: (row for row in ["a\n", "b"])])
