@@ -2,8 +2,8 @@
 -- KEYS     1 schedules (hash: id -> JSON)
 -- ARGV     1 owner  2 lease in milliseconds  3 '1' to refresh the listing
 --          then per schedule: id, key of last (string), key of lease (string), newest occurrence that the caller
---          knows of (if it knows none: '', or minus the seconds for which it has had the schedule),
---          the listing's JSON before and after the times
+--          knows of (if it knows none: minus the seconds for which it has had the schedule, a space, and the unix
+--          time up to which another version has served it, if any), the listing's JSON before and after the times
 -- Returns  {now in milliseconds, then per schedule {last, holder of the lease} or {error}}
 -- Note     An unreadable key is an error and does not count as missing, because a schedule that appears to be new
 --          loses its earlier occurrences. `last` never decreases, even if its key was lost or set back.
@@ -23,8 +23,9 @@ local function lease(id, last_key, lease_key, known, head, tail)
   if text and not (last and last >= 0 and last < 1e11) then wrong = 'ERR ' .. last_key .. ' holds no number' end
   local holder, bad = read(lease_key)
   if wrong or bad then return { wrong or bad } end
-  local is_first_sight = known == '' or string.sub(known, 1, 1) == '-'
-  local least = is_first_sight and now + (tonumber(known) or 0) or tonumber(known)
+  local age, inherited = string.match(known, '^%-(%S+) (%d*)$')
+  local is_first_sight = age ~= nil
+  local least = is_first_sight and math.min(now - tonumber(age), tonumber(inherited) or now) or tonumber(known)
   if not last or (not is_first_sight and least > last) then
     last = least
     redis.call('SET', last_key, string.format('%d', last))

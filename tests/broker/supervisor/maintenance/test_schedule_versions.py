@@ -2,6 +2,7 @@
 
 import json
 import time
+from contextlib import suppress
 from dataclasses import replace
 
 import pytest
@@ -45,9 +46,13 @@ class Site:
         known = [(schedule, self.at - 1)]
         self.runner.run(lease_schedules(self.namespace, "gone", known, by="elsewhere", refresh=True))
         self.runner.run(redis_command("DEL", self.namespace.schedule(schedule.id, schedule.queue).lease))
+        self.age(schedule, last_seen_ago)
+
+    def age(self, schedule, seconds):
+        """Moves the times in a schedule's listing back."""
         registry = self.namespace.schedules(schedule.queue)
         entry = json.loads(self.runner.run(redis_command("HGET", registry, schedule.id)))
-        entry["last_seen"] -= last_seen_ago
+        entry |= {name: entry[name] - seconds for name in entry.keys() & {"last_seen", "lacked_at"}}
         self.runner.run(redis_command("HSET", registry, schedule.id, json.dumps(entry)))
 
     def daemon(self, *schedules, **keys):
@@ -184,3 +189,47 @@ def test_only_a_skipped_occurrence_is_reported(site, misfire, reported):
     site.register(schedule := site.schedule(misfire=misfire))
     site.daemon(schedule, on_missed=(missed := []).append)
     assert (missed, len(site.tasks)) == (reported, 1 - len(reported))
+
+
+@pytest.mark.parametrize("edit", [{}, {"payload": b"[]"}])
+def test_a_schedule_begins_anew_if_a_short_lived_daemon_has_lacked_it_for_days(site, edit):
+    site.register(schedule := site.schedule())
+    site.daemon()
+    site.age(schedule, 20 * DAY)
+    site.daemon(site.schedule(**edit))
+    assert site.tasks == []
+
+
+@pytest.mark.parametrize("other_starts_first", [False, True])
+def test_a_long_outage_of_all_hosts_is_made_up_for(site, other_starts_first):
+    site.register(schedule := site.schedule(), last_seen_ago=20 * DAY)
+    if other_starts_first:
+        site.daemon()
+    site.daemon(schedule)
+    assert site.tasks == [schedule.task_id(site.at)]
+
+
+def test_a_daemon_that_has_the_schedule_removes_the_note_that_another_has_lacked_it(site):
+    site.register(schedule := site.schedule())
+    site.daemon()
+    site.register(schedule, last_seen_ago=20 * DAY)
+    site.daemon(schedule)
+    assert site.tasks == [schedule.task_id(site.at)]
+
+
+def test_an_edit_keeps_the_occurrence_that_is_due_however_late_redis_answers(site):
+    site.register(site.schedule())
+    new = site.schedule(payload=b"[]")
+    scheduler = Scheduler(site.namespace, "host", "host", [new], queues=QUEUES)
+
+    def with_late_replies(operation):
+        replies = None
+        with suppress(StopIteration):
+            while True:
+                replies = yield operation.send(replies)
+                if b"%d" % (site.at - 1) in replies:  # the old version's mark
+                    time.sleep(1.6)
+
+    site.runner.drive(with_late_replies(scheduler.run_once()))
+    site.run(scheduler)
+    assert site.tasks == [new.task_id(site.at)]
