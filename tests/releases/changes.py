@@ -17,4 +17,5 @@ CHANGES = (
     Change("run a step between a caught error and its `raise`, and rely on the retry"),
     Change("have a fallback step after a failed step"),
     Change("let a step's `RetryIn` pass a `finally` or `with` block that has steps"),
+    Change("use `lazy import` for a module that only some hosts can import"),
 )

@@ -191,3 +191,21 @@ def test_threads_that_their_library_restarts_after_a_fork_get_no_warning(preload
     app.daemon.start()
     assert app.call("probe") == 300
     assert not app.daemon.log_records("preload warning")
+
+
+def test_a_template_with_a_thread_forks_although_warnings_are_errors(preloaded):
+    source = """
+        import threading, warnings
+
+        warnings.simplefilter("error")
+        threading.Thread(target=threading.Event().wait, daemon=True).start()
+
+        def probe(task):
+            return warnings.filters[0][0]
+    """
+    app = preloaded(source, workers=2, recycle=ONE_TASK)
+    app.daemon.start()
+    template = app.template()
+    assert [app.call("probe") for _ in range(3)] == ["error"] * 3
+    assert app.template() == template
+    assert "DeprecationWarning" not in app.daemon.log_text()

@@ -137,3 +137,18 @@ def test_a_failed_reload_warns_of_a_restart_only_if_that_would_fail_too(start):
     assert NO_RESTART in one.run_command("reload", "--wait").stderr
     assert NO_RESTART in one.run_command("status").stdout
     assert NO_RESTART in one.log_text()
+
+
+def test_a_pool_of_interpreters_imports_the_source_copy(start):
+    pool = """
+        from concurrent.futures import InterpreterPoolExecutor
+        from shop.sums import total
+
+        def run(task):
+            with InterpreterPoolExecutor(1) as pool:
+                return pool.submit(total).result()
+    """
+    files = {"handlers.py": pool, "shop/sums.py": "BILL = 100\ndef total(): return BILL"}
+    one, run = start(files, handlers={"run": "handlers:run"})
+    write(one, {"shop/sums.py": "BILL = 1\ndef total(): return BILL"})
+    assert run(None) == 100

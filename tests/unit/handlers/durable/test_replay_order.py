@@ -506,3 +506,26 @@ def test_a_cancelled_step_delays_a_replayed_error_only_for_its_time_limit(monkey
     assert isinstance(attempts.one(), Sleeping)
     attempts.fields[Field.STEP + "notify"] = Wait(child="id").encode()
     assert (attempts.one(), overdue) == (Succeeded(), [has_time_limit])
+
+
+@pytest.mark.python315
+@pytest.mark.parametrize("sequence", ["abc", "bac", "cba"])
+@pytest.mark.parametrize("run", [asyncio.run, run_on_uvloop])
+def test_a_race_of_eager_branches_has_the_same_winner_in_a_replay(sequence, run, patient):
+    async def race(shop, quotes):
+        async def branch(name):
+            quotes.append(await shop.step(name) if name == sequence[0] else await losing(name))
+            group.cancel()
+
+        async with asyncio.TaskGroup() as group:
+            for name in "abc":
+                group.create_task(branch(name), eager_start=True)
+
+    def losing(name):
+        return current_task().step(name, asyncio.sleep, 3600)
+
+    seen = []
+    attempts = Attempts(collecting(race, Shop(sequence), seen))
+    assert isinstance(run(attempts.one_async()), Sleeping)
+    assert run(attempts.one_async()) == Succeeded()
+    assert seen == [sequence[0]] * 2
