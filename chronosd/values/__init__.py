@@ -8,6 +8,7 @@ Nothing here depends on handlers or Redis. Start with ``round_trip``::
     fingerprint       recognises equal arguments whose JSON differs
     payload_checks    finds the parts of a value that JSON cannot represent
     payload_size      rejects an oversized value before it is serialised
+    hints             reduces a type hint to its plain form, without aliases
     plain_types       checks values of the usual types without pydantic
     readers           reads JSON as a declared type
     writers           runs the application's serializers in a declared type

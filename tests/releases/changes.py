@@ -18,4 +18,7 @@ CHANGES = (
     Change("have a fallback step after a failed step"),
     Change("let a step's `RetryIn` pass a `finally` or `with` block that has steps"),
     Change("use `lazy import` for a module that only some hosts can import"),
+    Change("use `unique` or `debounce` with a `type` alias, `NewType`, sentinel or `frozendict`"),
+    Change("enqueue by name, and an argument's type has a serializer"),
+    Change("annotate a parameter with a union that has a sentinel"),
 )

@@ -93,7 +93,6 @@ def stored(value):
         (Annotated[list[str], BeforeValidator(lambda text: text.split(","))], "a,b"),
         (list[Dated], [{"day": "2026-02-03", "email": None}]),
         (dict[str, Visit], {"a": {"day": "2026-02-03"}}),
-        (Fee, {"day": "2026-02-03", "amount": 5}),
         (Annotated[Cents, PlainSerializer(lambda number: number)], 5),
     ],
 )
@@ -109,10 +108,11 @@ def test_a_field_is_encrypted_once_and_omitted_fields_stay_omitted(value):
     assert (list(account), account["iban"]["cipher"]) == (["iban"], "21ED")
 
 
-def test_a_model_that_can_only_be_stored_wrongly_or_as_plain_text_is_rejected():
-    declare(Transfer)
+@pytest.mark.parametrize(("hint", "fields"), [(Transfer, {"iban": "DE12"}), (Fee, {"day": "2026-02-03"})])
+def test_a_model_that_can_only_be_stored_wrongly_or_without_its_serializers_is_rejected(hint, fields):
+    declare(hint)
     with pytest.raises(InvalidTask, match="amount"):
-        stored({"iban": "DE12", "amount": 5})
+        stored({**fields, "amount": 5})
 
 
 @pytest.mark.parametrize("option", ["unique", "debounce"])
@@ -143,8 +143,9 @@ def test_a_program_without_the_handler_cannot_store_plain_text(client, redis_url
     with Worker(functions, redis=redis_url, namespace=ns.prefix):
         wait_until(lambda: runner.run(published_kinds(ns)))
     declarations.clear()
-    with pytest.raises(InvalidTask, match=r"k: x: the handler's type encrypts it.* import the handler"):
+    with pytest.raises(InvalidTask, match=r"k: x: the handler's type has a serializer.* import the handler"):
         client.enqueue("k", {"x": {"iban": "DE12"}})
     task = client.enqueue("k", {"x": Account(iban="DE12")})
     assert b"DE12" not in redis.hget(ns.queue("default").task(task.id), "msg")
-    client.enqueue("formats", {"x": {"day": "2026-02-03"}})
+    with pytest.raises(InvalidTask, match="declarations=False"):  # encryption may be deterministic
+        client.enqueue("formats", {"x": {"day": "2026-02-03"}})

@@ -204,6 +204,13 @@ def test_a_call_cannot_compare_encrypted_arguments(option):
     assert drafter.draft("f", _payload=b'{"value":"x"}', _digest="stored", **{option: "1h"}), "an outbox row"
 
 
+def test_a_serializer_gets_only_the_real_value_when_calls_are_compared():
+    seen = set()
+    function = identity(Annotated[str, PlainSerializer(lambda text: seen.add(text) or text)], unique="1h")
+    Drafter("chronos", MAX).draft(function.bind(IBAN))
+    assert seen == {IBAN}
+
+
 def test_a_serializer_that_only_formats_leaves_calls_comparable():
     function, drafter = (
         identity(Annotated[float, PlainSerializer(round)], unique="1h"),
