@@ -5,6 +5,7 @@ from typing import Any
 from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.tasks import consume, enqueue, finish
 from chronosd.broker.tasks.consume import Fetched
+from chronosd.broker.tasks.holds import hold_scope, hold_tasks
 from chronosd.broker.tasks.index import Maintained, maintain_index, store_key_limits
 from chronosd.broker.tasks.options import Flow
 from tests.support.queues.bench import Bench
@@ -61,6 +62,11 @@ class Indexed:
         run = self.end(task_id)
         move = finish.Retried(run.entry, task_id, self.bench.stored(task_id), delay_s)
         self.bench.run(finish.retry(self.queue, [move]))
+
+    def hold(self, kind: str, key: str | None = None, duration_s: float = 600, task_id: str = "x") -> None:
+        """Holds tasks, as a worker does after the task ``task_id`` has raised `RateLimited`."""
+        facts: dict[str, Any] = {"reason": "429", "task_id": task_id, "delay_s": duration_s}
+        self.bench.run(hold_tasks(self.queue, hold_scope(kind, key), duration_s, **facts))
 
     def maintain(self) -> Maintained | None:
         """Runs maintenance passes until the index has caught up.

@@ -387,8 +387,34 @@ def test_rate_limited_reads_retry_after(value: Any, delay_s: float, monkeypatch:
 
 
 @pytest.mark.parametrize(
+    ("value", "delay_s"),
+    [
+        ("1799400000", 120),
+        (b"1799400000", 120),
+        (1799400000.5, 120.5),
+        (1799300000, 1),
+        ("2027-01-08T09:20:00Z", 120),
+        ("2027-01-08t09:20:00.5z", 120.5),
+        ("2027-01-08T10:20:00+01:00", 120),
+    ],
+)
+def test_rate_limited_waits_until_a_unix_or_rfc_3339_time(value, delay_s, monkeypatch):
+    monkeypatch.setattr("chronosd.handlers.outcome.time", SimpleNamespace(time=lambda: 1799399880))
+    assert from_exception(RateLimited(value)) == Postponed(delay_s, False, "rate limited", hold_s=delay_s)
+
+
+@pytest.mark.parametrize(
     "value",
-    ["", "soon", "Sun, 99 Nov 1994 08:49:37 GMT", "1799400000", 1799400000000, 10**400, float("nan"), [1]],
+    [
+        "",
+        "soon",
+        "Sun, 99 Nov 1994 08:49:37 GMT",
+        "2027-01-08T09:00",
+        1799400000000,
+        10**400,
+        float("nan"),
+        [1],
+    ],
     ids=lambda value: str(value)[:30],
 )
 def test_rate_limited_holds_despite_an_unreadable_delay_and_says_so(value: Any) -> None:

@@ -218,14 +218,9 @@ CASES = {
             (20,),
         ),
         Case(
-            "held for more than an hour",
-            {"chronos_queue_latency_seconds queue=q": "0+60x70", "chronos_queue_held queue=q": "1x70"},
-            *((20, 65), (66,), "queue=q"),
-        ),
-        Case(
-            "behind after a hold",
-            {"chronos_queue_latency_seconds queue=q": "0+60x40", "chronos_queue_held queue=q": "1x29 0x11"},
-            *((34,), (35,), "queue=q"),
+            "behind while another kind is held",
+            {"chronos_queue_latency_seconds queue=q": "400x20", "chronos_queue_held queue=q": "1x20"},
+            *((4,), (6, 20), "queue=q"),
         ),
     ],
     "ChronosQueueUnserved": [steps("chronos_queue_unserved queue=q", 0, 1, 10, "queue=q")],

@@ -6,8 +6,6 @@ import pytest
 
 from chronosd.broker.tasks.maintenance import Forwarded
 from chronosd.supervisor.maintenance.forwarder import Forwarder
-from chronosd.supervisor.maintenance.holds import Holds
-from chronosd.supervisor.maintenance.sleep import never
 from tests.support.queues.passes import run_pass
 
 NOTHING = Forwarded(0, 0, None)
@@ -56,24 +54,3 @@ def test_a_broken_queue_does_not_slow_the_polls_of_a_vacant_one(poll, redis, ns)
     redis.mset(dict.fromkeys([ns.queue("a").scheduled, ns.queue("a").retry], "of the wrong type"))
     for result, _ in (poll(), poll()):
         assert (result.has_progress, list(result.errors)) == (True, ["a"])
-
-
-def test_a_held_queue_is_visited_once_a_second_until_shortly_before_its_end(runner, redis, ns):
-    def visits_in_a_second():
-        visits = 0
-        for _ in range(8):
-            visits += bool(run_pass(runner, forwarder)[1])
-            now[0] += 0.125
-        return visits
-
-    now, queue = [0.0], ns.queue("a")
-    holds = Holds(lambda: now[0])
-    forwarder, sleeps = Forwarder([queue], 0.1, lambda: now[0], holds=holds), holds.as_asleep(never)
-    redis.set(queue.held, 1, ex=600)
-    assert (visits_in_a_second(), visits_in_a_second(), sleeps("a")) == (1, 1, True)
-    redis.expire(queue.held, 2)
-    assert (visits_in_a_second(), sleeps("a")) == (8, False)
-    redis.set(queue.held, 1, ex=600)
-    assert (visits_in_a_second(), sleeps("a")) == (1, True)
-    now[0] += 2
-    assert not sleeps("a"), "without a new report, the other loops poll again"

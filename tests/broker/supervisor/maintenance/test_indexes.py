@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from chronosd.broker.tasks.limits import end_hold, hold_queue
+from chronosd.broker.tasks.holds import end_holds
 from chronosd.config.schema import QueueConfig
 from chronosd.supervisor.maintenance import indexes
 from chronosd.supervisor.maintenance.forwarder import Forwarder
@@ -179,11 +179,12 @@ def test_a_queue_without_an_index_costs_no_command(hosts):
         next(host.run_once())
 
 
-def test_a_held_queue_offers_nothing(hosts, bench):
+def test_parked_tasks_are_not_offered(hosts, bench):
     hosts.q.add("a1", "b1")
-    bench.run(hold_queue(bench.queue, 600))
+    hosts.q.hold("mail:send")
+    assert hosts.q.fetch() == []
     host = hosts.start()
     assert hosts.offers == []
-    bench.run(end_hold(bench.queue))
+    bench.run(end_holds(bench.queue))
     hosts.run(1, host)
     assert hosts.offers == [{"q": 2}]

@@ -13,6 +13,7 @@ from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.broker.keys import GROUP, Namespace
 from chronosd.broker.tasks.cancel import Cancellation, mark_cancelled
 from chronosd.broker.tasks.consume import create_group, fetch
+from chronosd.broker.tasks.holds import hold_tasks
 from chronosd.broker.tasks.limits import Limit
 from chronosd.config.load import parse
 from chronosd.errors import ErrorClass
@@ -125,11 +126,11 @@ def test_the_hold_of_a_sleeping_queue_is_exported_until_it_ends(
     runner: SyncRunner, ns: Namespace, redis
 ) -> None:
     metrics = QueueMetrics(ns, ["mail"], True, Unserved(), is_unchanged=lambda *_: True)
-    redis.set(ns.queue("mail").held, 1, ex=600)
+    runner.run(hold_tasks(ns.queue("mail"), "crm", 600, reason="429", task_id="a", delay_s=600))
     for expected in (1, 0):
         once(runner, metrics)
         assert _of_queues([*map(_of_queue, metrics.queues)])["chronos_queue_held"] == [["mail", expected]]
-        redis.delete(ns.queue("mail").held)
+        redis.delete(ns.queue("mail").holds)
 
 
 def test_a_burst_does_not_wait_for_what_is_paused(runner: SyncRunner, ns: Namespace, client: Client) -> None:

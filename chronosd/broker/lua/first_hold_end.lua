@@ -1,0 +1,6 @@
+-- Purpose  Reads when the first of a queue's holds ends.
+-- KEYS     1 holds (zset: see holds)
+-- Returns  the milliseconds until then, 0 if it has ended and may still have parked tasks; nil without a hold
+--#include clock
+local ends = redis.call('ZRANGE', KEYS[1], 0, 0, 'WITHSCORES')[2]
+return ends and math.max(ends / 1000 - now_ms, 0)
