@@ -1,5 +1,6 @@
 """Results stay for their retention until the server is short of memory; ``reuse_id=False`` outlasts them."""
 
+import copy
 import itertools
 import time
 from contextlib import closing
@@ -17,6 +18,7 @@ from chronosd.broker.tasks.outbox import find_conflict
 from chronosd.config.schema import JanitorConfig
 from chronosd.supervisor.maintenance import janitor
 from chronosd.supervisor.maintenance.counters import Totals
+from chronosd.supervisor.maintenance.other_queues import OtherQueues
 from chronosd.supervisor.maintenance.server_memory import MemoryState, ServerMemory
 from chronosd.task import State
 from tests.support.waiting import LONG_S
@@ -39,7 +41,8 @@ class Site:
         self.bench, self.lost, self.now, self._numbers = bench, set(), 0.0, itertools.count()
         config, queues, clock = JanitorConfig(**limits), [bench.queue], lambda: self.now
         self._janitor = janitor.Janitor(queues, config, Totals(), clock=clock, on_results_lost=self.lost.add)
-        options = {"node_of": lambda _: 1, "cgroup_limit": cgroup_limit, "clock": clock}
+        others = OtherQueues(bench.namespace, queues, has_own_limit=config.max_completed is not None)
+        options = {"node_of": lambda _: 1, "cgroup_limit": cgroup_limit, "clock": clock, "others": others}
         self._memory = ServerMemory(queues, config.max_memory, self._janitor, MemoryState(), **options)
 
     def end(self, count, state=State.COMPLETED):
@@ -86,6 +89,21 @@ def test_a_busy_site_loses_only_as_many_results_as_the_memory_requires(fresh_ben
     assert site.used() > 8 * MIB
     assert site.results() == ids[-len(site.results()) :]
     assert site.lost == {fresh_bench.queue.name}
+
+
+@pytest.mark.parametrize("busy_limit", [None, 0])
+@pytest.mark.parametrize(("idle_limits", "kept"), [([None], KEPT), ([0], 700), ([0, None], KEPT)])
+def test_an_idle_daemons_results_make_room_unless_it_has_a_limit(fresh_bench, busy_limit, idle_limits, kept):
+    other = copy.copy(fresh_bench)
+    other.queue = fresh_bench.namespace.queue("idle")
+    other.redis.sadd(other.namespace.queues, "idle")
+    for limit in idle_limits:
+        idle = Site(other, max_completed=limit)
+        idle.run_for_a_second()
+    ids = idle.end(700)
+    busy = Site(fresh_bench, cgroup_limit=MIB, max_completed=busy_limit)
+    busy.run_for_a_second()
+    assert (idle.results(), busy.lost) == (ids[-kept:], {"idle"} if kept < 700 else set())
 
 
 def test_the_machine_counts_if_its_cgroup_is_larger(fresh_bench):
