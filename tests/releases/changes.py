@@ -21,4 +21,6 @@ CHANGES = (
     Change("use `unique` or `debounce` with a `type` alias, `NewType`, sentinel or `frozendict`"),
     Change("enqueue by name, and an argument's type has a serializer"),
     Change("annotate a parameter with a union that has a sentinel"),
+    Change("rely on `RateLimited` to stop other kinds or keys"),
+    Change("set `janitor.max_completed` for daemons that serve different queues"),
 )
