@@ -90,7 +90,7 @@ def test_a_replay_in_a_new_worker_catches_a_lazily_imported_error(start):
 
 
 @pytest.mark.fresh_interpreters
-def test_a_listed_package_is_loaded_with_its_exports(start):
+def test_a_listed_package_is_loaded_with_its_exports_even_in_the_global_lazy_mode(start):
     source = "from chronosd import handler\n@handler('{0}')\ndef {0}(): return '{0}'"
     files = {
         "shop/__init__.py": "lazy from .mail import send\nlazy from . import texts\nlazy import heavy",
@@ -99,7 +99,7 @@ def test_a_listed_package_is_loaded_with_its_exports(start):
         "shop/bills.py": source.format("bill"),
         "heavy.py": "open('imported', 'w').close()",
     }
-    one, app = start(files, handlers=["shop"])
+    one, app = start(files, env={"PYTHON_LAZY_IMPORTS": "all"}, handlers=["shop"])
     assert [app.call(kind, {}) for kind in ("send", "text", "bill")] == ["send", "text", "bill"]
     assert not (one.directory / "imported").exists()
 
