@@ -23,4 +23,8 @@ CHANGES = (
     Change("annotate a parameter with a union that has a sentinel"),
     Change("rely on `RateLimited` to stop other kinds or keys"),
     Change("set `janitor.max_completed` for daemons that serve different queues"),
+    Change("catch `TaskNotFound` from `result` or `signal` for a task of Django's open transaction"),
+    Change("rely on a plain `enqueue` in `atomic` to survive a failover of Redis"),
+    Change("enqueue Django's own tasks inside `atomic`"),
+    Change("use an ordered key inside `atomic`, without an outbox table or with several open databases"),
 )

@@ -118,7 +118,7 @@ def test_a_user_who_signs_up_is_welcomed_also_if_redis_is_down(site, proxy, tmp_
         found = task.id, OutboxTask.objects.update(created_at=time.time() - 60)  # saves the wait
     """
     counting, rows = run_in_project(site.daemon, code)
-    assert rows == 3
+    assert rows == 2, "the sent row is deleted"
 
     site.daemon.start()
     assert [poll(browser, url)["result"] for url in (ada, bob)] == ["ada@b.c", "bob@b.c"]

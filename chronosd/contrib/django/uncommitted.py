@@ -1,0 +1,150 @@
+"""The tasks that wait for a commit, so that a transaction can see and cancel its own tasks."""
+
+import logging
+import threading
+from collections.abc import Callable
+from functools import partial
+from time import monotonic
+from typing import Final
+from weakref import WeakSet, WeakValueDictionary
+
+from django.db import connections
+
+from chronosd.client.draft import Draft
+from chronosd.contrib.django.commits import Overtaken, hook, is_broken, on_commit_first, position_of
+from chronosd.contrib.django.rows import delete_rows
+from chronosd.errors import InvalidTask
+
+_log = logging.getLogger("chronosd.client")
+
+_MAX_POLLS: Final = 10
+_MAX_POLLING_S: Final = 3.0
+"""A transaction that asks for its own task's status this often and this long is waiting for the task."""
+
+_logged_kinds: set[str] = set()
+
+
+class UncommittedTask:
+    """A task that waits for the commits of some databases. Only their callbacks keep this object alive.
+
+    Args:
+        send: called after the last commit, unless the task was cancelled.
+        seq: the task's row in the outbox of its only database, if it has one.
+        is_joined: whether a plain ``enqueue`` has joined the transaction, so a rollback may be a surprise.
+    """
+
+    def __init__(
+        self,
+        draft: Draft,
+        aliases: list[str],
+        send: Callable[[], None],
+        *,
+        seq: int | None = None,
+        is_joined: bool = True,
+    ) -> None:
+        self.draft, self._waiting, self._seq, self._is_joined = draft, list(aliases), seq, is_joined
+        self._send: Callable[[], None] | None = send
+        self._overtaken: dict[str, Overtaken] = {}
+        self._polls, self._polled_at = 0, 0.0
+        self.keys = [*filter(None, (draft.new.id, (draft.queue.name, draft.new.id), lock_of(draft)))]
+        for key in self.keys:
+            _own.tasks[key] = self
+        _of_all_threads[draft.new.id] = self
+
+    def register_first(self) -> None:
+        """Registers the task's callbacks ahead of the application's."""
+        for alias in self._waiting:
+            previous, _own.last[alias] = _own.last.get(alias), self
+            known = previous._overtaken.get(alias) if previous else None
+            if overtaken := on_commit_first(partial(self.committed, alias), alias, known):
+                self._overtaken[alias] = overtaken
+
+    def committed(self, alias: str) -> None:
+        """The commit callback of one of the task's databases."""
+        if alias in self._waiting:  # a test may run its captured callbacks again
+            self._waiting.remove(alias)
+        if self._send and not self._waiting:
+            self._send()
+
+    def is_waiting(self) -> bool:
+        """Whether the task is neither sent, cancelled nor rolled back. Call it in the task's thread."""
+        if not self._waiting or position_of(self._withdrawn, self._waiting[0]) is not None:
+            return False
+        return self._send is not None and all(
+            position_of(self.committed, alias) is not None for alias in self._waiting
+        )
+
+    def withdraw(self) -> None:
+        """Cancels the task as part of the transaction, so that a rollback to a savepoint restores it."""
+        alias = self._waiting[0]
+        connection = connections[alias]
+        if self._seq is not None and not is_broken(connection):
+            delete_rows(alias, {self._seq: self.draft.new.id})
+        connection.run_on_commit.insert(position_of(self.committed, alias), hook(alias, self._withdrawn))
+        _own.withdrawn.add(self)
+
+    def _withdrawn(self) -> None:
+        self._send = None
+
+    def note_poll(self) -> None:
+        """Raises InvalidTask if the transaction polls the task, because its loop would never end."""
+        self._polls, self._polled_at = self._polls + 1, self._polled_at or monotonic()
+        if self._polls >= _MAX_POLLS and monotonic() - self._polled_at > _MAX_POLLING_S:
+            raise self.too_early()
+
+    def too_early(self) -> InvalidTask:
+        """Returns the error for a call that needs the task in Redis.
+
+        It is no TaskNotFound, which programs take for a task that has finished.
+        """
+        return InvalidTask(
+            f"task {self.draft.new.id!r} is enqueued only when the open transaction commits; make this call"
+            " after the atomic block, or enqueue the task with using(transaction=False)"
+        )
+
+    def __del__(self) -> None:
+        """Logs a rollback, once per kind. Django has no callback for it."""
+        if self._is_joined and self._waiting and self.draft.kind not in _logged_kinds:
+            _logged_kinds.add(self.draft.kind)
+            _log.warning(
+                "a task of kind %s was not sent, because its transaction was rolled back; to send it"
+                " regardless, write using(transaction=False)",
+                self.draft.kind,
+            )
+
+
+class _OwnTasks(threading.local):
+    def __init__(self) -> None:
+        self.tasks: WeakValueDictionary[object, UncommittedTask] = WeakValueDictionary()
+        self.last: WeakValueDictionary[str, UncommittedTask] = WeakValueDictionary()
+        """The task that has registered last with each database, keyed by its alias."""
+        self.withdrawn: WeakSet[UncommittedTask] = WeakSet()
+        """The cancelled tasks. A later task may have taken their keys, and been rolled back."""
+
+
+_own = _OwnTasks()
+_of_all_threads: WeakValueDictionary[str, UncommittedTask] = WeakValueDictionary()
+
+
+def find(key: object) -> UncommittedTask | None:
+    """Finds a task of this thread's transactions by its id, its (queue, id), or its `lock_of`."""
+    if (task := _own.tasks.get(key)) and task.is_waiting():
+        return task
+    return next((task for task in _own.withdrawn if key in task.keys and task.is_waiting()), None)
+
+
+def own_task(task_id: str, queue: str | None) -> UncommittedTask | None:
+    """Returns the task with this id if it waits for the commit of this thread's transaction."""
+    return find((queue, task_id) if queue else task_id)
+
+
+def of_another_thread(task_id: str) -> Draft | None:
+    """Returns the draft of a task that waits for a commit in another thread of this process."""
+    task = _of_all_threads.get(task_id)
+    is_other = task is not None and _own.tasks.get(task_id) is not task
+    return task.draft if task and is_other and task.draft.reply is None else None
+
+
+def lock_of(draft: Draft) -> str:
+    """Returns a name for a task's unique lock that equal calls share; empty if it is not unique."""
+    return draft.new.lock and draft.queue.unique(draft.kind, draft.fingerprint)
