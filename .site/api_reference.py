@@ -110,9 +110,11 @@ def _remove_internal_members(class_: griffe.Class) -> None:
     section = _SECTIONS.get(_SAME_MEMBERS.get(class_.name, class_.name))
     rows = [row[0] for row in _ROW.finditer(API) if row[1] == class_.name]
     named = set(re.findall(r"\w+", " ".join(re.findall(r"`[^`]+`", " ".join([*rows, section or ""])))))
-    for name, member in list(class_.members.items()):
-        if not (name in named or name.startswith("_") or (section is None and member.is_attribute)):
-            del class_.members[name]
+    parts = [base for base in class_.mro() if base.path.startswith("chronosd.inspector.")]
+    for part in (class_, *parts):
+        for name, member in list(part.members.items()):
+            if not (name in named or name.startswith("_") or (section is None and member.is_attribute)):
+                del part.members[name]
 
 
 def _annotate_attributes(class_: griffe.Class) -> None:
