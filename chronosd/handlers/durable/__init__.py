@@ -46,5 +46,6 @@ lease or the task's cancellation.
     abandoned_children  stops the children of cancelled waits before the handler continues
 
     step_types          reports a name that was stored by another type of step
+    step_calls          finds the calls of steps in a handler's source, for ``check --stored``
     unawaited           reports a missing ``await``
 """

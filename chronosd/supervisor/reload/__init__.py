@@ -3,5 +3,5 @@
 SIGHUP and ``chronosd reload`` request a reload; start reading with ``reload``. ``preflight`` validates the
 new configuration in a child process. ``generation`` starts the new workers, which wait until all of them are
 ready. ``reload`` then lets them take over, and each old worker exits after its last task. ``upgrade`` detects
-that another version of chronosd was installed. ``stored_schedules`` is part of the preflight.
+that another version of chronosd was installed.
 """

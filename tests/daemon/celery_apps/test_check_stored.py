@@ -1,0 +1,24 @@
+"""`chronosd check --stored` with Celery's tasks."""
+
+import json
+
+import pytest
+
+
+@pytest.mark.slow(in_gate=True)
+def test_a_call_is_checked_as_delay_checks_it_and_a_pickle_is_not_loaded(project):
+    daemon = project(workers=1)
+    daemon.script("""
+        add.delay(1, 2)
+        app.send_task(add.name, [1, 2, 3])
+        app.send_task(add.name, [1, 2, 3], serializer="pickle")
+        app.send_task("removed")
+        found = None
+    """)
+    done = daemon.run_command("check", "--stored", "--json")
+    report = json.loads(done.stdout)
+    found = {misfit["problem"].partition(" (")[0]: misfit["counts"] for misfit in report["misfits"]}
+    assert found == {
+        problem: {"unfinished task": 1} for problem in ("rejects its arguments", "has no handler")
+    }
+    assert (done.returncode, report["unchecked"]) == (1, {"celery": 1})

@@ -1,0 +1,196 @@
+"""`chronosd check --stored` tells whether new code can run the tasks and schedules in Redis."""
+
+import json
+
+import pytest
+from redis import Redis
+
+from chronosd import Chain, Client, Group, State
+from tests.support.apps.django_project import run_in_project, write_project
+from tests.support.servers.sentinels import Sentinels
+from tests.support.waiting import LONG_S, wait_until
+
+PRELUDE = """
+from pydantic import BaseModel, ConfigDict, field_validator
+from chronosd import current_task, handler
+"""
+SECRET = "s3cr3t"
+
+CHANGES = {  # the kind: its stored arguments, its new code, and the problem
+    "removed": ({}, "", "has no handler"),
+    "lost_parameter": ({"a": 1, "b": SECRET}, "def lost_parameter(a: int): ...", "'b'"),
+    "narrowed": ({"a": SECRET}, "def narrowed(a: int): ...", "a: int_parsing"),
+    "keyed": ({"a": {SECRET: "x"}}, "def keyed(a: dict[str, int]): ...", "a.*: int_parsing"),
+    "new_field": ({"order": {"id": 1}}, "def new_field(order: Priced): ...", "order.price: missing"),
+    "validated": ({"order": {"id": SECRET}}, "def validated(order: Picky): ...", "order.id: value_error"),
+    "new_default": ({"a": 1}, "def new_default(a: int, b: int = 2): ...", None),
+    "accepts_rest": ({"a": 1, "b": 2}, "def accepts_rest(a: int, **_): ...", None),
+    "new_optional": ({"order": {"id": 1}}, "def new_optional(order: Noted): ...", None),
+    "ignores": ({"order": {"id": 1, "old": 2}}, "def ignores(order: Ignoring): ...", None),
+    "old.kind": ({"a": 1}, "", None),
+}
+MODELS = """
+class Priced(BaseModel):
+    id: int
+    price: int
+
+class Noted(BaseModel):
+    id: int
+    note: str = ""
+
+class Ignoring(BaseModel):
+    model_config = ConfigDict(extra="ignore")
+    id: int
+
+class Picky(BaseModel):
+    id: str
+
+    @field_validator("id")
+    def refuse(cls, value):
+        raise ValueError(f"bad id {value}")
+"""
+FUNCTIONS = "".join(f"@handler({kind!r})\n{code}\n" for kind, (_, code, _) in CHANGES.items() if code)
+NEW_CODE = PRELUDE + MODELS + FUNCTIONS
+CONFIG = {"handlers": ["handlers", {"old.kind": "handlers:new_default"}]}
+
+
+def check(one, *options, code=1):
+    done = one.run_command("check", "--stored", "--json", *options)
+    assert done.returncode == code, done.stdout + done.stderr
+    assert SECRET not in done.stdout + done.stderr
+    return json.loads(done.stdout)
+
+
+def by_kind(report):
+    return {misfit["kind"]: misfit for misfit in report["misfits"]}
+
+
+def test_each_harmful_change_is_found_wherever_its_task_is_stored(daemon, client):
+    one = daemon(handlers=NEW_CODE, config=CONFIG)
+    for kind, (args, _, _) in CHANGES.items():
+        client.enqueue(kind, args)
+        client.enqueue(kind, args, delay="1h")
+        client.enqueue_chain(Chain().then("new_default", {"a": 1}).then(kind, args))
+        client.enqueue_group(Group().add("new_default", {"a": 1}).on_complete(kind, args))
+        client.schedule(kind, kind, args, every="24h")
+    client.enqueue("removed", queue="elsewhere")
+
+    report = check(one)
+    found = by_kind(report)
+    assert found.keys() == {kind for kind, (_, _, problem) in CHANGES.items() if problem}
+    for kind, misfit in found.items():
+        assert CHANGES[kind][2] in misfit["problem"]
+        assert misfit["counts"] == {"stored schedule": 1, "unfinished task": 4}
+        assert misfit["example"] == {"queue": "default", "id": kind}
+        assert misfit["is_error"]
+    assert (report["read"], report["other_queues"]) == (5 * len(CHANGES), ["elsewhere"])
+
+    skipped = one.run_command("check", "--stored", *(f"--skip={kind[:-1]}*" for kind in found))
+    assert (skipped.returncode, skipped.stdout.splitlines()[-1]) == (
+        0,
+        "read 55 tasks and schedules: no errors",
+    )
+
+
+STEPS = """
+class Receipt(BaseModel):
+    id: int
+    {field}
+
+def charge() -> Receipt:
+    return Receipt(id=1)
+
+def finish(task):
+    task.{wait}
+
+@handler("fulfil")
+def fulfil(order: str):
+    task = current_task()
+    task.step(f"charge:{{order}}", charge)
+    task.step("untyped", lambda: 1)
+    task.step("{name}", int)
+    finish(task)
+"""
+
+
+@pytest.mark.slow(in_gate=True)
+def test_the_steps_of_a_waiting_task_are_checked_without_running_it(daemon, client, inspector):
+    def code(field="", wait='sleep("pause", "1h")', name="notify"):
+        return PRELUDE + STEPS.format(field=field, wait=wait, name=name)
+
+    one = daemon(handlers=code(), config={"handlers": ["handlers"]}).start()
+    task = client.enqueue("fulfil", {"order": SECRET})
+    wait_until(lambda: inspector.find_task(task.id).state is State.RETRY)
+
+    one.write_handlers(code(field="fee: int = 0", name="renamed"))
+    report = check(one, code=0)
+    assert [(misfit["is_error"], "'notify'" in misfit["problem"]) for misfit in report["misfits"]] == [
+        (False, True)
+    ]
+    assert report["unchecked"] == {"steps": 1}
+
+    one.write_handlers(code(field="fee: int", wait='wait_for("pause", timeout=None)'))
+    problems = [
+        "rejects its stored step 'charge:*' (fee: missing)",
+        "rejects its stored step 'pause' (a task.sleep is now a task.wait_for)",
+    ]
+    assert sorted(misfit["problem"] for misfit in check(one)["misfits"]) == problems
+    reloaded = one.ask("reload", wait=True)
+    assert [any(problem in line for line in reloaded["warnings"]) for problem in problems] == [True, True]
+
+
+@pytest.mark.slow(in_gate=True)
+@pytest.mark.parametrize("fault", ["time.sleep(3600)", "os._exit(1)"])
+def test_a_validator_that_hangs_or_crashes_cannot_fail_a_reload(daemon, client, fault):
+    one = daemon(handlers=NEW_CODE, config=CONFIG).start()
+    client.enqueue("validated", {"order": {"id": "a"}}, delay="1h")
+    one.write_handlers("import os, time" + NEW_CODE.replace("raise ValueError", f"{fault}; str"))
+    done = one.run_command("reload")
+    assert done.returncode == 0
+    assert "could not be checked; run chronosd check --stored" in done.stderr
+
+
+def test_a_server_without_queues_does_not_pass(daemon):
+    done = daemon(handlers=NEW_CODE, config=CONFIG).run_command("check", "--stored")
+    assert done.returncode == 1
+    assert "no queues in the namespace" in done.stderr
+
+
+def test_a_user_who_may_only_read_checks_all_pages(daemon, fresh_server, namespace):
+    with Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client:
+        client.enqueue("removed")
+        client.enqueue_many([("new_default", {"a": 1})] * 1200)
+    with Redis.from_url(fresh_server.url) as redis:
+        redis.execute_command("ACL", "SETUSER", "reader", "on", ">pw", "~*", "+@read", "+@connection")
+    url = fresh_server.url.replace("://", "://reader:pw@")
+    report = check(daemon(handlers=NEW_CODE, config=CONFIG), "--redis", url)
+    assert (report["read"], list(by_kind(report))) == (1201, ["removed"])
+
+
+def test_a_cluster_is_read_on_all_its_nodes(daemon, cluster, namespace):
+    queues = ["a", "b", "c"]
+    with Client(cluster.url, namespace=namespace, timeout=LONG_S) as client:
+        for queue in queues:
+            client.enqueue("removed", queue=queue)
+    one = daemon(handlers=NEW_CODE, config=CONFIG | {"queues": queues}, redis_url=cluster.url)
+    assert by_kind(check(one))["removed"]["counts"] == {"unfinished task": 3}
+
+
+@pytest.mark.slow
+def test_the_primary_is_found_through_sentinel(daemon, tmp_path_factory, namespace):
+    with Sentinels(tmp_path_factory.mktemp("sentinels")) as sentinels:
+        with Client(sentinels.url, namespace=namespace, timeout=LONG_S) as client:
+            client.enqueue("removed")
+        one = daemon(handlers=NEW_CODE, config=CONFIG, redis_url=sentinels.url)
+        assert list(by_kind(check(one))) == ["removed"]
+
+
+@pytest.mark.slow(in_gate=True)
+def test_the_tasks_of_django_are_bound_to_their_functions(daemon):
+    one = daemon(config={"django": "mysite.settings", "handlers": {}})
+    tasks = "from django.tasks import task\n@task\ndef kept(a): ...\n@task\ndef changed({}): ..."
+    write_project(one.directory, {"tasks.py": tasks.format("a")})
+    run_in_project(one, "from shop.tasks import *; found = [kept.enqueue(1).id, changed.enqueue(1).id]")
+    (one.directory / "shop/tasks.py").write_text(tasks.format("a, b"))
+    ((kind, misfit),) = by_kind(check(one)).items()
+    assert (kind, "'b'" in misfit["problem"]) == ("shop.tasks.changed", True)
