@@ -2,6 +2,8 @@
 
 import asyncio
 import threading
+from collections import Counter
+from queue import SimpleQueue
 
 from chronosd.worker.execution.threads import Threads
 from tests.support.waiting import LONG_S
@@ -42,3 +44,25 @@ def test_jobs_that_block_each_get_a_thread():
 def test_one_thread_runs_quick_jobs_in_a_row():
     numbers = [run_jobs(meeting(), [lambda number: number] * 8) for _ in range(20)]
     assert min(len(set(batch)) for batch in numbers) == 1
+
+
+def test_blocking_jobs_do_not_wake_their_threads_one_after_another(monkeypatch):
+    """Beside a handler that computes, each link of such a chain would wait for the GIL."""
+    wakers = []
+
+    class Wakeups(SimpleQueue):
+        def put(self, item):
+            wakers.append(threading.current_thread())
+            super().put(item)
+
+    def most_wakeups_by_one_thread():
+        wakers.clear()
+        run_jobs(meeting(), meeting())
+        return max(
+            Counter(waker for waker in wakers if waker is not threading.current_thread()).values(), default=0
+        )
+
+    monkeypatch.setattr("chronosd.worker.execution.threads.SimpleQueue", Wakeups)
+    assert max(most_wakeups_by_one_thread() for _ in range(20)) > 2, (
+        "more than one in each of the two batches"
+    )
