@@ -19,7 +19,7 @@ CHANGES = (
     Change("let a step's `RetryIn` pass a `finally` or `with` block that has steps"),
     Change("use `lazy import` for a module that only some hosts can import"),
     Change("use `unique` or `debounce` with a `type` alias, `NewType`, sentinel or `frozendict`"),
-    Change("enqueue by name, and an argument's type has a serializer"),
+    Change("enqueue by name, and a field has both a serializer and a validator"),
     Change("annotate a parameter with a union that has a sentinel"),
     Change("rely on `RateLimited` to stop other kinds or keys"),
     Change("set `janitor.max_completed` for daemons that serve different queues"),

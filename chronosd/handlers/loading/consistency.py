@@ -5,11 +5,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from chronosd.config.schedule_times import time_problem
-from chronosd.errors import InvalidPayload
+from chronosd.errors import EnqueueError, InvalidPayload
 from chronosd.handlers.handler import Handler, Middleware
 from chronosd.handlers.outcome import UnknownArguments
 from chronosd.handlers.signature import is_async
 from chronosd.values.payload import encode_args
+from chronosd.values.writers import check_comparable, writers_of
 from chronosd.wording import did_you_mean, first_names
 
 if TYPE_CHECKING:
@@ -60,6 +61,23 @@ class Consistency:
                 " these handlers do not need that work, list"
                 f" `{start} passing(task, call_next): return {wait}call_next(task)` instead",
             )
+
+    def check_compared_arguments(self) -> None:
+        """Reports each handler that declares ``unique`` or ``debounce``, but has an encrypted argument.
+
+        The tasks of one schedule do match, so a kind with a schedule is rejected only in a call.
+        """
+        scheduled = {schedule.kind for schedule in self.config.schedules.values()}
+        for kind, handler in self.handlers.items():
+            own = handler.declaration
+            options = own.kind.options if own and not (own.schedules or kind in scheduled) else {}
+            if options.keys() & {"unique", "debounce"}:
+                writers = writers_of(handler.hints)
+                encrypted = (place or name for name in writers for place in writers[name].encrypted)
+                try:
+                    check_comparable(options, encrypted)
+                except EnqueueError as error:
+                    self.problem("django" if self.config.django else "handlers", f"kind {kind}: {error}")
 
     def check_declared_queues(self) -> None:
         """Reports each schedule or ``on_dead_letter`` that omits ``queue`` although its kind declares one.

@@ -26,6 +26,11 @@ Encrypted = Annotated[
     PlainSerializer(lambda text: {"nonce": next(NONCES), "cipher": text[::-1]}),
     BeforeValidator(lambda value: value["cipher"][::-1] if isinstance(value, dict) else value),
 ]
+Deterministic = Annotated[
+    str,
+    PlainSerializer(lambda text: {"cipher": text[::-1]}),
+    BeforeValidator(lambda value: value["cipher"][::-1] if isinstance(value, dict) else value),
+]
 Cents = Annotated[int, AfterValidator(lambda euros: euros * 100)]
 Day = Annotated[date, PlainSerializer(date.isoformat)]
 
@@ -65,6 +70,11 @@ class Transfer(Account):
     amount: Cents
 
 
+class Payout(BaseModel):
+    iban: Deterministic
+    amount: Cents
+
+
 @pytest.fixture
 def client_url(redis_url):
     return redis_url
@@ -93,6 +103,7 @@ def stored(value):
         (Annotated[list[str], BeforeValidator(lambda text: text.split(","))], "a,b"),
         (list[Dated], [{"day": "2026-02-03", "email": None}]),
         (dict[str, Visit], {"a": {"day": "2026-02-03"}}),
+        (Fee, {"day": "2026-02-03", "amount": 5}),
         (Annotated[Cents, PlainSerializer(lambda number: number)], 5),
     ],
 )
@@ -108,11 +119,11 @@ def test_a_field_is_encrypted_once_and_omitted_fields_stay_omitted(value):
     assert (list(account), account["iban"]["cipher"]) == (["iban"], "21ED")
 
 
-@pytest.mark.parametrize(("hint", "fields"), [(Transfer, {"iban": "DE12"}), (Fee, {"day": "2026-02-03"})])
-def test_a_model_that_can_only_be_stored_wrongly_or_without_its_serializers_is_rejected(hint, fields):
+@pytest.mark.parametrize("hint", [Transfer, Payout])
+def test_a_model_that_can_only_be_stored_wrongly_or_as_plain_text_is_rejected(hint):
     declare(hint)
     with pytest.raises(InvalidTask, match="amount"):
-        stored({**fields, "amount": 5})
+        stored({"iban": "DE12", "amount": 5})
 
 
 @pytest.mark.parametrize("option", ["unique", "debounce"])
@@ -139,13 +150,16 @@ def test_a_converted_value_is_no_duplicate_of_another_call(client):
 
 
 def test_a_program_without_the_handler_cannot_store_plain_text(client, redis_url, runner, redis, ns):
-    functions = [declare(Account), declare(Dated, "formats")]
+    functions = [declare(Account), declare(Fee, "formats"), declare(Deterministic, "same")]
     with Worker(functions, redis=redis_url, namespace=ns.prefix):
-        wait_until(lambda: runner.run(published_kinds(ns)))
+        published = wait_until(lambda: runner.run(published_kinds(ns)))
     declarations.clear()
-    with pytest.raises(InvalidTask, match=r"k: x: the handler's type has a serializer.* import the handler"):
+    with pytest.raises(InvalidTask, match=r"k: x: the handler's type may encrypt it.* import the handler"):
         client.enqueue("k", {"x": {"iban": "DE12"}})
     task = client.enqueue("k", {"x": Account(iban="DE12")})
     assert b"DE12" not in redis.hget(ns.queue("default").task(task.id), "msg")
-    with pytest.raises(InvalidTask, match="declarations=False"):  # encryption may be deterministic
-        client.enqueue("formats", {"x": {"day": "2026-02-03"}})
+    client.enqueue("formats", {"x": {"day": "2026-02-03", "amount": 5}})
+    with pytest.raises(InvalidTask, match="may encrypt it"):
+        client.enqueue("same", {"x": "DE12"})
+    # Running clients of 2.0.0 reject the calls of these kinds, so an upgraded worker must not add any.
+    assert [name for name, kind in published.items() if kind.encrypted] == ["k"]

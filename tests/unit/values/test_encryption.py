@@ -197,6 +197,7 @@ def test_a_call_cannot_compare_encrypted_arguments(option):
         (identity(Encrypted).bind(IBAN),),
         (Kind("k", Account), Account(IBAN)),
         (Kind("k", WithMethod), WithMethod(iban=IBAN)),
+        (Kind("k", list[Encrypted]), (iban for iban in [IBAN])),
     ):
         with pytest.raises(InvalidTask, match=f"{option}: no two calls would be equal"):
             drafter.draft(*call, **{option: "1h"})

@@ -1,4 +1,4 @@
-"""Handlers do not load if they would skip middleware, or if their schedules have unknown arguments."""
+"""Handlers do not load if they would skip middleware, or compare encrypted arguments."""
 
 import pytest
 
@@ -9,10 +9,12 @@ from tests.support.apps.application import own_application as own_application
 SOURCE = """
 import os
 from typing import Annotated
-from pydantic import BaseModel, PlainSerializer
+from pydantic import BaseModel, PlainSerializer, SecretStr
 from chronosd import Kind, Task, handler
 
 Encrypted = Annotated[str, PlainSerializer(lambda text: os.urandom(8).hex())]
+Secret = Annotated[SecretStr, PlainSerializer(lambda text: text.get_secret_value() + os.urandom(8).hex())]
+Upper = Annotated[str, PlainSerializer(str.upper)]
 
 class Account(BaseModel):
     iban: Encrypted
@@ -62,8 +64,36 @@ def test_middleware_is_needed_only_in_the_forms_of_the_handlers(problems, source
     assert problems(source, middleware) == []
 
 
-@pytest.mark.parametrize("options", ["", "unique='1h'"])
-def test_loading_a_handler_calls_no_serializer(problems, tmp_path, options):
+@pytest.mark.parametrize(
+    ("source", "said"),
+    [
+        ("@handler(unique='1h')\ndef f(iban: Encrypted): ...", "same task_id"),
+        ("@handler(unique='1h')\ndef f(pin: Secret): ...", "serializer of pin"),
+        ("@handler(debounce='1s')\ndef f(accounts: list[Account]): ...", "add a debounce_key"),
+        ("@Kind('k', unique='1h').handler\ndef f(task: Task[Account]): ...", "serializer of Account.iban"),
+    ],
+)
+def test_a_handler_that_would_compare_encrypted_arguments_is_refused(problems, source, said):
+    (problem,) = problems(source)
+    assert "no two calls would be equal" in problem
+    assert said in problem
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "@handler(debounce='1s', debounce_key=lambda user: user)\ndef f(user: int, iban: Encrypted): ...",
+        "@handler(unique='1h')\ndef f(code: Upper) -> Encrypted: ...",
+        "@handler(unique='1h', every='1h')\ndef f(iban: Encrypted = 'DE1'): ...",
+        "@handler(unique=False)\ndef f(iban: Encrypted): ...",
+    ],
+)
+def test_other_handlers_with_serializers_load(problems, source):
+    assert problems(source) == []
+
+
+@pytest.mark.parametrize("options", ["", "debounce='1s', debounce_key=lambda user: user"])
+def test_a_serializer_gets_no_sample_unless_the_arguments_are_compared(problems, tmp_path, options):
     uploaded = tmp_path / "uploaded"
     source = f"Blob = Annotated[str, PlainSerializer(lambda text: os.mkdir({str(uploaded)!r}))]\n"
     assert problems(f"{source}@handler({options})\ndef f(user: int, body: Blob): ...") == []
