@@ -3,9 +3,6 @@
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
-
-T = TypeVar("T")
 
 LONG_S = 180.0
 """The value for any timeout that is not the subject of its test. It expires only if the test fails anyway."""

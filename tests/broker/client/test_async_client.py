@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import uvloop
 from redis import Redis
 
 from chronosd.broker.embedded.server import EmbeddedServer
@@ -19,12 +20,11 @@ from chronosd.client.batching import Batcher
 from chronosd.errors import BrokerRefused, BrokerUnavailable, InvalidTask, TaskIdConflict
 from chronosd.handlers.kind import Kind
 from chronosd.task import State
-from tests.support.loops import run_on_uvloop
 from tests.support.servers.plain_client import connect
 from tests.support.servers.proxy import Proxy
 from tests.support.waiting import DEADLINE_S, LONG_S, ends_at_deadline
 
-RUNNERS = [pytest.param(asyncio.run, id="asyncio"), pytest.param(run_on_uvloop, id="uvloop")]
+RUNNERS = [pytest.param(asyncio.run, id="asyncio"), pytest.param(uvloop.run, id="uvloop")]
 Run = Callable[[Awaitable[Any]], Any]
 
 

@@ -3,7 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import redis as redis_py
 
@@ -16,8 +16,6 @@ from chronosd.broker.tasks.consume import Delivery, Fetched
 from chronosd.broker.tasks.enqueue import NewTask
 from chronosd.broker.tasks.finish import Completed
 from chronosd.task import SET_STATES, State
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -74,7 +72,7 @@ class Bench:
         self.namespace = Namespace(namespace)
         self.queue: QueueKeys = self.namespace.queue(name)
 
-    def run(self, command: Command[T]) -> T:
+    def run[T](self, command: Command[T]) -> T:
         return self.runner.run(command)
 
     def group(self) -> None:

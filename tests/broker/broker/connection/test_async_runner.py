@@ -7,13 +7,13 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
+import uvloop
 
 from chronosd.broker.commands import redis_command
 from chronosd.broker.connection.async_runner import AsyncRunner
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.broker.tasks import consume, enqueue
 from chronosd.errors import BrokerRefused, BrokerUnavailable, ErrorClass
-from tests.support.loops import run_on_uvloop
 from tests.support.queues.bench import Bench
 from tests.support.servers.proxy import Mode, Proxy
 from tests.support.waiting import DEADLINE_S, LONG_S, ends_at_deadline, wait_until
@@ -24,7 +24,7 @@ Run = Callable[[Coroutine[Any, Any, None]], None]
 @pytest.fixture(params=["asyncio", "uvloop"])
 def run(request: pytest.FixtureRequest) -> Run:
     """Runs a coroutine on an event loop of each kind that is in use."""
-    return asyncio.run if request.param == "asyncio" else run_on_uvloop
+    return asyncio.run if request.param == "asyncio" else uvloop.run
 
 
 @asynccontextmanager

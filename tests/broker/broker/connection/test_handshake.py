@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
+import uvloop
 
 from chronosd import AsyncClient, Client
 from chronosd.broker.commands import redis_command
@@ -14,7 +15,6 @@ from chronosd.broker.connection.async_runner import AsyncRunner
 from chronosd.broker.connection.probe import probe
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.errors import BrokerUnavailable, ErrorClass
-from tests.support.loops import run_on_uvloop
 from tests.support.servers.plain_client import connect
 from tests.support.servers.tls import TlsEnd, proxy_without_server, tls_server
 from tests.support.waiting import LONG_S, promptly, wait_until
@@ -23,7 +23,7 @@ BOTH_CAUSES = "closed during the TLS handshake.*max number of clients.*proxy has
 PING = redis_command("PING")
 
 every_client = pytest.mark.parametrize(
-    "run", [None, asyncio.run, run_on_uvloop], ids=["sync", "asyncio", "uvloop"]
+    "run", [None, asyncio.run, uvloop.run], ids=["sync", "asyncio", "uvloop"]
 )
 
 

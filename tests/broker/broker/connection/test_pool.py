@@ -8,13 +8,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import uvloop
 
 from chronosd import AsyncClient, BrokerUnavailable, Client
 from chronosd.broker.commands import redis_command
 from chronosd.broker.connection import pool
 from chronosd.broker.connection.sync_runner import SyncRunner
 from chronosd.config.redis_url import url_warnings
-from tests.support.loops import run_on_uvloop
 from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
@@ -134,7 +134,7 @@ def test_a_program_with_one_thread_gets_no_timer_thread(bench_url, namespace, be
         assert set(threading.enumerate()) <= before
 
 
-@pytest.mark.parametrize("run", [asyncio.run, run_on_uvloop])
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 def test_an_async_client_reports_that_the_server_is_full(fresh_server, run):
     async def status(url):
         async with AsyncClient(url, timeout=LONG_S) as client:

@@ -9,12 +9,12 @@ from uuid import uuid4
 
 import anyio
 import pytest
+import uvloop
 
 from chronosd import current_task
 from chronosd.errors import Sleep
 from chronosd.handlers.outcome import Sleeping, Succeeded
 from chronosd.testing import make_task, run, run_async
-from tests.support.loops import run_on_uvloop
 from tests.support.rigs.attempts import Attempts
 from tests.support.waiting import LONG_S
 
@@ -139,7 +139,7 @@ def test_branches_that_wait_for_each_other_sleep_without_the_grace_period(shape,
     assert "still busy" not in caplog.text
 
 
-@pytest.mark.parametrize("run_loop", [asyncio.run, run_on_uvloop])
+@pytest.mark.parametrize("run_loop", [asyncio.run, uvloop.run])
 def test_the_task_of_a_test_goes_on_after_its_handler_has_slept(run_loop, caplog):
     async def handler(task):
         await with_group()

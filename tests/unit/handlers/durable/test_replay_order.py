@@ -5,6 +5,7 @@ import contextlib
 from contextvars import Context
 
 import pytest
+import uvloop
 
 from chronosd import current_task
 from chronosd.broker.keys import Field
@@ -13,7 +14,6 @@ from chronosd.broker.workflows.journal import JOURNAL_NOTE, Journal
 from chronosd.handlers.durable import replay_order
 from chronosd.handlers.durable.suspension import Suspension
 from chronosd.handlers.outcome import Failed, Sleeping, Succeeded
-from tests.support.loops import run_on_uvloop
 from tests.support.rigs.attempts import Attempts
 
 LATE = "ends in another order"
@@ -310,7 +310,7 @@ def test_steps_that_are_gathered_directly_need_no_gap_between_them(monkeypatch):
     assert Attempts(handler).one() == Succeeded(b"[0,1,2]")
 
 
-@pytest.mark.parametrize("run_loop", [asyncio.run, run_on_uvloop])
+@pytest.mark.parametrize("run_loop", [asyncio.run, uvloop.run])
 def test_the_event_loops_of_a_sync_handler_keep_their_order(run_loop):
     first, second, seen = Shop("cba"), Shop("zy"), []
 
@@ -510,7 +510,7 @@ def test_a_cancelled_step_delays_a_replayed_error_only_for_its_time_limit(monkey
 
 @pytest.mark.python315
 @pytest.mark.parametrize("sequence", ["abc", "bac", "cba"])
-@pytest.mark.parametrize("run", [asyncio.run, run_on_uvloop])
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
 def test_a_race_of_eager_branches_has_the_same_winner_in_a_replay(sequence, run, patient):
     async def race(shop, quotes):
         async def branch(name):
