@@ -5,6 +5,7 @@ Nothing here depends on handlers or Redis. Start with ``round_trip``::
     round_trip        encodes a value, reads it back as the receiver will, and compares the two
     payload           writes and reads the JSON
     binary            the JSON form of bytes that are not UTF-8
+    unset_fields      marks the fields of a model that were never set
     fingerprint       recognises equal arguments whose JSON differs
     payload_checks    finds the parts of a value that JSON cannot represent
     payload_size      rejects an oversized value before it is serialised

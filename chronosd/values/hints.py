@@ -48,6 +48,15 @@ def alternatives(hint: Any, opened: tuple[Any, ...] = ()) -> Iterator[Any]:
         yield from alternatives(value, (*opened, origin or hint))
 
 
+def nested_alternatives(hint: Any, enclosing: tuple[Any, ...] = ()) -> Iterator[list[Any]]:
+    """Yields the `alternatives` of a hint, and of each type among their arguments, such as a list's items."""
+    if hint not in enclosing:  # an alias may be recursive
+        yield (members := list(alternatives(hint)))
+        for member in members:
+            for argument in () if get_origin(member) is Literal else get_args(member):
+                yield from nested_alternatives(argument, (*enclosing, hint))
+
+
 def alias_value(hint: Any) -> Any:
     """Returns the value of an alias, with its type arguments filled in; any other hint is returned as is."""
     if isinstance(hint, NewType):

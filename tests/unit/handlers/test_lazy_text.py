@@ -14,6 +14,7 @@ from pydantic import BaseModel
 from chronosd import InvalidTask, Kind, connect, handler, headers
 from chronosd.handlers.kind import declarations
 from chronosd.testing import RecordingClient, Succeeded, make_task, run
+from chronosd.values.unset_fields import without_marks
 from tests.support.waiting import LONG_S
 
 # gettext_lazy is lazy(gettext, str), but needs settings, which would outlive the test
@@ -54,7 +55,7 @@ def test_it_is_stored_as_the_plain_text_is(value, plain):
     client.enqueue("lazy", value)
     client.enqueue("plain", plain)
     stored = client.enqueued[1].payload
-    assert client.enqueued[0].payload == stored
+    assert without_marks(client.enqueued[0].payload) == stored
     assert run(lambda task: value) == Succeeded(stored)
     assert make_task(None).step("step", lambda: value) == plain
     assert make_task(None, cursor=value).cursor == plain

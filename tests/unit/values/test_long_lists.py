@@ -11,6 +11,7 @@ from pydantic import BaseModel, Field, PlainSerializer, SecretStr
 from chronosd import InvalidTask, PayloadTooLarge, handler
 from chronosd.values.payload import encode_json
 from chronosd.values.round_trip import encode_exactly, encode_value
+from chronosd.values.unset_fields import without_marks
 
 LIMIT = 1 << 20
 
@@ -52,8 +53,9 @@ both = pytest.mark.parametrize("cls", [Model, Record])
 
 @both
 def test_every_row_is_written_in_its_order(cls):
-    assert encode_exactly(list[cls], rows_of(cls), "args", LIMIT) == compact(PLAIN)
-    assert encode_value({"a": 1, "rows": rows_of(cls)}, "args", LIMIT) == compact({"a": 1, "rows": PLAIN})
+    assert without_marks(encode_exactly(list[cls], rows_of(cls), "args", LIMIT)) == compact(PLAIN)
+    raw = encode_value({"a": 1, "rows": rows_of(cls)}, "args", LIMIT)
+    assert without_marks(raw) == compact({"a": 1, "rows": PLAIN})
 
 
 @both

@@ -1,6 +1,7 @@
 """Values that pydantic or JSON would change: what arrives, what is refused, and what stays as it was."""
 
 import enum
+import json
 import math
 import re
 from collections import OrderedDict, deque
@@ -187,7 +188,8 @@ def test_a_model_arrives_equal(value):
 
 
 def test_other_readers_still_get_aliases_and_computed_fields():
-    assert payload([Purge(), Cart()]) == b'[{"sort":"purge","dryRun":false},{"parts":[],"size":0}]'
+    written = json.loads(payload([Purge(), Cart()]))
+    assert written == [{"sort": "purge", "dryRun": False}, {"parts": [], "size": 0}]
 
 
 def test_json_that_others_have_written_is_validated_as_before():
@@ -250,7 +252,7 @@ def test_the_default_of_a_model_that_uses_enum_values_is_accepted():
     class Job(BaseModel, use_enum_values=True):
         stage: Stage = Stage.FIRST
 
-    assert payload(Job()) == b'{"stage":1}'
+    assert json.loads(payload(Job())) == {"stage": 1}
 
 
 def test_fields_that_the_class_fills_in_are_not_refused(caplog):
@@ -262,7 +264,7 @@ def test_fields_that_the_class_fills_in_are_not_refused(caplog):
     class Stamped:
         id: UUID = field(init=False, default_factory=uuid4)
 
-    assert payload(Post(), Post) == b'{"tags":null}'
+    assert json.loads(payload(Post(), Post)) == {"tags": None}
     assert payload(one := Stamped()) == f'{{"id":"{one.id}"}}'.encode()
     assert len(caplog.messages) == 2
 
@@ -460,7 +462,7 @@ def test_a_cursor_keeps_its_types(cursor):
 @pytest.mark.parametrize(
     ("cursor", "plain", "warning"),
     [
-        ((DAY, Stage.FIRST), ["2027-03-01", 1], "cursor[1]: Stage would arrive as int"),
+        ((DAY, Price(1)), ["2027-03-01", {"cents": 100}], "cursor[1]: Price would arrive as dict"),
         (Price(1), {"cents": 100}, "cursor: Price would arrive as dict"),
     ],
 )
