@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """chronosd and its peers, the same work, side by side in one run.
 
-    python -m tests.bench.peers [PEER ...] [--tasks N] [--concurrency C] [--repeat R] [--aof] [--json]
+    python -m tests.bench.peers [PEER ...] [--tasks N] [--concurrency C] [--sync] [--repeat R] [--aof] [--json]
     python -m tests.bench.peers [PEER ...] --work NAME [--scale S] [--baseline PYTHON] [--repeat R] [--aof]
 
 `--work` runs a workload of peer_workloads.py, peer_defaults.py, peer_celery.py or peer_costs.py.
@@ -59,7 +59,7 @@ class Rates:
     run: list[float] = field(default_factory=list)
 
 
-def one_round(name: str, count: int, concurrency: int, *, aof: bool) -> tuple[float, float]:
+def one_round(name: str, count: int, concurrency: int, *, aof: bool, sync: bool) -> tuple[float, float]:
     """(enqueued, run): tasks a second."""
     words = command(name)
     with tempfile.TemporaryDirectory(prefix="peers-") as place, server(Path(place), aof=aof) as port:
@@ -70,6 +70,7 @@ def one_round(name: str, count: int, concurrency: int, *, aof: bool) -> tuple[fl
             "PEERS_PORT": str(port),
             "PEERS_TALLY": str(folder / "tally"),
             "PEERS_CONCURRENCY": str(concurrency),
+            "PEERS_SYNC": "1" if sync else "",
         }
         done = subprocess.run(
             [*words, "enqueue", str(count)], env=env, cwd=CODE, capture_output=True, text=True, check=False
@@ -122,6 +123,7 @@ def main() -> int:
     )
     parser.add_argument("--tasks", type=int, help="for every queue; by default each has a number of its own")
     parser.add_argument("--concurrency", type=int, default=64)
+    parser.add_argument("--sync", action="store_true", help="give chronosd a sync handler for the empty task")
     parser.add_argument("--repeat", type=int, help="rounds; by default 1, and 7 for the producer")
     parser.add_argument("--aof", action="store_true", help="let every server keep an append-only file")
     parser.add_argument("--json", action="store_true")
@@ -132,8 +134,8 @@ def main() -> int:
         if not (chosen and chosen.keys() <= set(_WITH_OPTIONS)):
             parser.error(f"--{name} applies only to {', '.join(_WITH_OPTIONS)}")
     if chosen:
-        if args.tasks or args.concurrency != parser.get_default("concurrency"):
-            parser.error("a workload sets its own tasks and concurrency")
+        if args.tasks or args.sync or args.concurrency != parser.get_default("concurrency"):
+            parser.error("a workload sets its own tasks, handlers and concurrency")
         for name, (_, rivals) in chosen.items():
             if not set(args.peers) <= {OURS, *rivals}:
                 parser.error(f"the workload {name} runs on {', '.join(rivals)}")
@@ -153,7 +155,7 @@ def main() -> int:
         for name in list(rates):
             count = (args.tasks or PEERS[name].tasks) // 100 * 100
             try:
-                enqueued, run = one_round(name, count, args.concurrency, aof=args.aof)
+                enqueued, run = one_round(name, count, args.concurrency, aof=args.aof, sync=args.sync)
             except (RuntimeError, OSError, subprocess.SubprocessError) as error:
                 # one peer that cannot be installed or does not run must not hide the others
                 print(f"{name}: failed: {error}", file=sys.stderr, flush=True)

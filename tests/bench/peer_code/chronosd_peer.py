@@ -15,6 +15,10 @@ async def noop(task):
     tick(task.args["i"])
 
 
+def sync_noop(task):
+    tick(task.args["i"])
+
+
 def enqueue(count):
     with Client(URL, namespace="bench", timeout=60) as client:
         client.enqueue_many(("noop", {"i": i, "pad": PAD}) for i in range(count))
@@ -29,7 +33,9 @@ def worker(concurrency):
         "workers": 1,
         "concurrency": concurrency,
         "queues": {"default": 1},
-        "handlers": {"noop": "chronosd_peer:noop"},
+        "handlers": {
+            "noop": "chronosd_peer:sync_noop" if os.environ.get("PEERS_SYNC") else "chronosd_peer:noop"
+        },
     }
     (folder / "chronos.yaml").write_text(yaml.safe_dump(config))
     os.environ["RUNTIME_DIRECTORY"] = str(folder / "run")
