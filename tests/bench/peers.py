@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """chronosd and its peers, the same work, side by side in one run.
 
-    python -m tests.bench.peers [PEER ...] [--tasks N] [--concurrency C] [--sync] [--repeat R] [--aof] [--json]
+    python -m tests.bench.peers [PEER ...] [--tasks N] [--concurrency C] [--sync] [--repeat R] [--aof]
     python -m tests.bench.peers [PEER ...] --work NAME [--scale S] [--baseline PYTHON] [--repeat R] [--aof]
 
 `--work` runs a workload of peer_workloads.py, peer_defaults.py, peer_celery.py or peer_costs.py.
