@@ -13,7 +13,10 @@ from chronosd.cli.main import main
 from chronosd.inspector import Inspector
 from tests.support.waiting import LONG_S
 
-UNPUBLISHED = "warning: kind 'k' gets no declared options, because no worker has published any yet\n"
+UNPUBLISHED = (
+    "warning: kind 'k' gets no declared options except max_retry, retention and discard, because no worker"
+    " has published any yet\n"
+)
 LINES = b"".join(b'{"n": %d}\n' % n for n in range(1200))
 
 

@@ -222,7 +222,8 @@ def test_a_call_after_an_outage_of_the_outbox_reads_them_at_once(published, prox
 def test_a_call_before_any_publication_gets_one_warning(client, caplog):
     assert [client.enqueue("pay", PAYMENT).queue for _ in range(2)] == ["default"] * 2
     assert warnings_in(caplog) == [
-        "kind 'pay' gets no declared options, because no worker has published any yet"
+        "kind 'pay' gets no declared options except max_retry, retention and discard, because no worker has"
+        " published any yet"
     ]
 
 

@@ -1,0 +1,156 @@
+"""A model arrives with the ``model_fields_set`` that it was sent with."""
+
+import json
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Annotated, Literal
+from uuid import UUID, uuid4
+
+import pytest
+from pydantic import AfterValidator, BaseModel, Field, RootModel
+
+from chronosd import Chain, DuplicateTask, Group, Kind, Task, current_task, handler
+from chronosd.client.draft import Drafter
+from chronosd.testing import RecordingClient
+from chronosd.values.round_trip import encode_as, reader_of
+from tests.support.apps.application import forget_declarations  # noqa: F401 - a fixture
+
+
+class Address(BaseModel):
+    city: str | None = None
+    floor: int = 0
+
+
+class Patch(BaseModel):
+    name: str | None = None
+    email: str | None = None
+    address: Address | None = None
+
+
+class Cat(BaseModel):
+    type: Literal["cat"] = "cat"
+
+
+class Dog(BaseModel):
+    type: Literal["dog"] = "dog"
+    id: UUID = Field(default_factory=uuid4)
+    tags: list[str] = []
+    nick_name: str = Field("", serialization_alias="nickName")
+
+
+@dataclass
+class Change:
+    patch: Patch
+
+
+PATCH = Patch(email=None, address=Address(floor=0))
+SET = {"email": None, "address": {"floor": 0}}
+
+
+def set_in(model):
+    return model.model_dump(exclude_unset=True)
+
+
+def sent(declared, value):
+    return reader_of(declared)(encode_as(declared, value, "args", 10**6))
+
+
+@pytest.fixture
+def client():
+    return RecordingClient(inline=True)
+
+
+@pytest.fixture
+def seen():
+    return []
+
+
+@pytest.fixture
+def update(seen):
+    @handler("update", retention="1h")
+    def update(patch: Patch, photo: bytes = b"") -> Patch:
+        seen.append(set_in(patch))
+        return patch
+
+    return update
+
+
+def test_an_argument_and_a_result_keep_their_set_fields(update, client, seen):
+    assert set_in(client.result(client.enqueue(update.bind(PATCH)), type=Patch)) == SET
+    client.enqueue(update.bind(PATCH, b"\xff"))
+    assert seen == [SET, SET]
+
+
+def test_a_call_by_name_keeps_them_also_in_a_workflow(update, client, seen):
+    client.enqueue("update", {"patch": PATCH})
+    client.enqueue_chain(Chain().then("update", {"patch": PATCH}).then("update", {"patch": Patch(name="a")}))
+    assert seen == [SET, SET, {"name": "a"}]
+
+
+def test_steps_signals_and_earlier_results_keep_them(update, client, seen):
+    def load() -> Patch:
+        return PATCH
+
+    @handler("wait")
+    def wait() -> None:
+        task = current_task()
+        values = task.step("load", load), task.wait_for("patch", timeout=60, type=Patch)
+        seen.extend(map(set_in, values))
+
+    @handler("after")
+    def after() -> None:
+        seen.extend(map(set_in, current_task().prev_result(list[Patch])))
+
+    client.signal(client.enqueue(wait.bind()), "patch", PATCH)
+    client.enqueue_group(Group().add(update.bind(PATCH)).on_complete(after.bind()))
+    assert seen == [SET] * 4
+
+
+def test_the_arguments_of_a_kind_keep_them(client, seen):
+    kind = Kind("patch", Patch)
+
+    @kind.handler
+    def patch(task: Task[Patch]):
+        seen.append(set_in(task.args))
+
+    client.enqueue(kind, PATCH)
+    assert seen == [SET]
+
+
+def test_each_model_in_a_container_keeps_its_own():
+    patches = [Patch(name=None), Patch(email=None), Patch()] * 10
+    expected = [{"name": None}, {"email": None}, {}] * 10
+    assert list(map(set_in, sent(list[Patch], patches))) == expected
+    assert list(map(set_in, sent(dict[int, Patch], dict(enumerate(patches))).values())) == expected
+    assert set_in(sent(RootModel[list[Patch]], RootModel[list[Patch]](patches))) == expected
+    assert set_in(sent(Change, Change(PATCH)).patch) == SET
+
+
+def test_a_validator_may_sort_a_list():
+    by_floor = Annotated[list[Address], AfterValidator(lambda found: sorted(found, key=lambda a: a.floor))]
+    arrived = sent(by_floor, [Address(floor=2), Address(city="Ulm")])
+    assert list(map(set_in, arrived)) == [{"city": "Ulm"}, {"floor": 2}]
+
+
+def test_an_unset_field_keeps_its_value():
+    dog = Dog()
+    dog.tags.append("good")
+    arrived = sent(Annotated[Cat | Dog, Field(discriminator="type")], dog)
+    assert (arrived, arrived.model_fields_set) == (dog, set())
+
+
+def test_text_that_looks_like_a_mark_is_unchanged():
+    assert set_in(sent(Patch, Patch(name='"email"\t:'))) == {"name": '"email"\t:'}
+
+
+def test_other_readers_get_every_field_and_unique_keeps_its_digest(update):
+    of_go = b'{"name":null,"email":null,"address":{"city":null,"floor":0}}'
+    drafter = Drafter("chronos", 1000)
+    for kind in ("patch", Kind("patch", Patch)):
+        assert drafter.draft(kind, PATCH, unique=60).digest == sha256(of_go).hexdigest()
+
+    client = RecordingClient()
+    client.enqueue(update.bind(PATCH), unique=60)
+    assert json.loads(client.enqueued[0].payload) == {"patch": json.loads(of_go)}
+    with pytest.raises(DuplicateTask):
+        client.enqueue(update.bind(Patch.model_validate_json(of_go)), unique=60)
