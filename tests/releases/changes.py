@@ -27,4 +27,12 @@ CHANGES = (
     Change("rely on a plain `enqueue` in `atomic` to survive a failover of Redis"),
     Change("enqueue Django's own tasks inside `atomic`"),
     Change("use an ordered key inside `atomic`, without an outbox table or with several open databases"),
+    Change(
+        "leave changes in SQLAlchemy uncommitted at the end of a step,"
+        " when setting `task.cursor`, or in a sync handler's `scoped_session`"
+    ),
+    Change("put a time limit of asyncio directly around a wait"),
+    Change("enqueue to a server in Django's tests"),
+    Change("set up logging under `if not logger.hasHandlers()`"),
+    Change("use pyplot's current figure across tasks, or in a long-lived thread"),
 )

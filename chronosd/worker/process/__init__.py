@@ -9,7 +9,7 @@
     preload       prepares a template process, and resets the workers that it forks
     lifecycle     the lifespan, the wait for the order ``go``, and the drain
     orders        the supervisor's orders to a worker
-    shared_state  warns if a task changes the working directory, or draws with pyplot
+    shared_state  warns if a task changes the working directory
     utilization   measures how busy the worker is, for ``min_workers``
     relay         enqueues the tasks in the application's outbox
     publication   publishes the worker's kinds for producers

@@ -1,13 +1,10 @@
-"""The recipe for SQLAlchemy's `scoped_session` on the page "celery-porting", with the default pool size."""
+"""A worker ends the transaction of SQLAlchemy's `scoped_session` after each attempt."""
 
 import pytest
 
 from chronosd import State
-from tests.support.manual.documents import blocks
 from tests.support.waiting import LONG_S, wait_until
 
-SECTION = "SQLAlchemy's `scoped_session`"
-CONNECTIONS = 15
 THREADS = 20
 DB = """
 from sqlalchemy import create_engine
@@ -43,11 +40,9 @@ async def probe():
 """
 
 
-def start(project, *, has_recipe, pool_timeout_s):
-    recipe = blocks("celery-porting", "yaml", SECTION) if has_recipe else []
-    app = project("celery-porting", ["handlers: [tasks]\nqueues: [default]\n", *recipe])
-    app.append("db.py", DB.format(pool_timeout_s=pool_timeout_s))
-    app.append("sessions.py", *blocks("celery-porting", "python", SECTION))
+def start(project):
+    app = project("celery-porting", ["handlers: [tasks]\nqueues: [default]\n"])
+    app.append("db.py", DB.format(pool_timeout_s=LONG_S))
     app.append("tasks.py", TASKS)
     app.daemon.start()
 
@@ -64,19 +59,9 @@ def probe(client):
     return client.result(client.enqueue("probe", retention="1h"), timeout=LONG_S)
 
 
-def test_without_the_recipe_idle_threads_keep_all_connections(project, client):
-    start(project, has_recipe=False, pool_timeout_s=0.1)
-    errors = run_queries(client)
-    assert len(errors) == THREADS - CONNECTIONS
-    symptom = "QueuePool limit of size 5 overflow 10 reached"
-    assert all(symptom in error for error in errors)
-    in_use, queried_in, returned_in = probe(client)
-    assert (in_use, len(queried_in), returned_in) == (CONNECTIONS, CONNECTIONS, [])
-
-
 @pytest.mark.parametrize("fails", [False, True])
-def test_with_the_recipe_each_thread_returns_its_connection(project, client, fails):
-    start(project, has_recipe=True, pool_timeout_s=LONG_S)
+def test_each_thread_returns_its_connection(project, client, fails):
+    start(project)
     assert run_queries(client, fails=fails) == ["ValueError: after the query"] * (THREADS if fails else 0)
     in_use, queried_in, returned_in = probe(client)
     assert (in_use, len(set(queried_in))) == (0, THREADS)

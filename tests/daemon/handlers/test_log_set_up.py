@@ -1,6 +1,5 @@
-"""A conditional logging set-up masks a token as in a plain program, or else chronosd warns of it."""
+"""A conditional logging set-up masks a token as in a plain program."""
 
-import json
 import subprocess
 import sys
 
@@ -60,19 +59,17 @@ def project(daemon):
     return make
 
 
-def warnings_of_check(one):
-    warnings = json.loads(one.run_command("check", "--json").stdout)["warnings"]
-    return [warning["message"] for warning in warnings if "hasHandlers" in warning["message"]]
-
-
 @pytest.mark.parametrize(
     "set_up",
     [
         pytest.param(STRUCTLOG + "structlog.configure_once(processors)", id="configure_once"),
         slow(STRUCTLOG + "structlog.is_configured() or structlog.configure(processors)", id="is_configured"),
-        slow(LOGGING + "logger.propagate = False\n" + GUARDED.format("logger"), id="remedy"),
-        slow(LOGGING + "logging.basicConfig(handlers=[masking], force=True)", id="remedy_for_root"),
+        slow(LOGGING + "logger.propagate = False\n" + GUARDED.format("logger"), id="own_log_only"),
+        slow(LOGGING + "logging.basicConfig(handlers=[masking], force=True)", id="forced"),
         slow(LOGGING + "while root.hasHandlers(): root.handlers.pop()\nroot.addHandler(masking)", id="reset"),
+        pytest.param(LOGGING + GUARDED.format("logger"), id="named"),
+        slow(LOGGING + GUARDED.format("root"), id="root"),
+        slow(LOGGING + "logging.LoggerAdapter(root).hasHandlers() or root.addHandler(masking)", id="adapter"),
     ],
 )
 def test_the_token_is_masked_in_the_log_and_in_redis(project, client, inspector, queue, set_up):
@@ -81,51 +78,6 @@ def test_the_token_is_masked_in_the_log_and_in_redis(project, client, inspector,
     wait_until(lambda: queue.size(State.ARCHIVED))
     for text in (one.log_text() + take_own_log(one), repr(inspector.show_task("default", task.id))):
         assert ("token ***" in text, "s3cret" in text) == (True, False)
-    assert warnings_of_check(one) == one.log_records("logging warning") == []
-
-
-@pytest.mark.parametrize(
-    ("test", "remedy"),
-    [
-        pytest.param(GUARDED.format("logger"), "`propagate` to False", id="named"),
-        slow(GUARDED.format("root"), "force=True", id="root"),
-        slow(
-            "if logger.hasHandlers(): logger.handlers.clear()\nelse: logger.addHandler(masking)",
-            "",
-            id="else",
-        ),
-        slow("logging.LoggerAdapter(root).hasHandlers() or root.addHandler(masking)", "force", id="adapter"),
-    ],
-)
-def test_check_and_the_start_name_a_test_that_finds_only_our_handler(project, test, remedy):
-    one = project(LOGGING + test).start()
-    (record,) = wait_until(lambda: one.log_records("logging warning"))
-    assert f"handlers.py:{len(LOGGING.splitlines()) + 1}: " in record["warning"]
-    assert remedy in record["warning"]
-    assert warnings_of_check(one) == [record["warning"]]
-
-
-@pytest.mark.parametrize(
-    "removal",
-    [
-        "logger.handlers.clear()",
-        slow("logger.handlers = []", id="assignment"),
-        slow("for old in logger.handlers[:]:\n        logger.removeHandler(old)", id="loop"),
-    ],
-)
-def test_a_test_that_only_guards_the_removal_of_handlers_gets_no_warning(project, removal):
-    one = project(f"{LOGGING}if logger.hasHandlers():\n    {removal}\nlogger.addHandler(masking)")
-    assert warnings_of_check(one) == []
-
-
-@pytest.mark.slow
-def test_a_library_s_test_gets_no_warning(daemon):
-    config = {"handlers": {"pay": "handlers:pay"}, "pythonpath": [".", "site-packages"]}
-    one = daemon(handlers="from library import logger" + TASK, config=config)
-    (one.directory / "site-packages").mkdir()
-    (one.directory / "site-packages" / "library.py").write_text(LOGGING + GUARDED.format("logger"))
-    assert warnings_of_check(one) == []
-    assert (one.directory / "own.log").exists()
 
 
 def test_the_manual_s_processor_adds_the_task_s_id_only_in_a_task(project, client):

@@ -1,4 +1,4 @@
-"""A worker warns if a task changes the working directory of the others, or draws on their figures."""
+"""A worker warns if a task changes the working directory of the others."""
 
 import pytest
 
@@ -67,46 +67,3 @@ def test_a_lone_task_the_lifespan_and_a_deployment_cause_no_warning(start, keys,
     app.call(kind, args)
     assert app.daemon.stop() == 0
     assert app.daemon.log_records(WARNING) == []
-
-
-PYPLOT = "a task draws with pyplot, which is not thread-safe: concurrent tasks can mix their charts"
-CHARTS = """
-    import asyncio, io
-    import matplotlib.pyplot as plt
-    from matplotlib.figure import Figure
-    from chronosd.worker.process.lifecycle import BEAT_S
-
-    plt.switch_backend("agg")
-    plt.figure()  # no task has opened this figure
-    loops = []
-
-    def wait_for_a_beat():
-        asyncio.run_coroutine_threadsafe(asyncio.sleep(1.1 * BEAT_S), loops[0]).result()
-
-    async def on_loop(task):
-        loops.append(asyncio.get_running_loop())
-        plt.figure()
-        await asyncio.sleep(1.1 * BEAT_S)
-
-    def own(task):
-        figure = Figure()
-        figure.subplots().plot([1, 2])
-        wait_for_a_beat()
-        figure.savefig(io.BytesIO())
-
-    def shared(task):
-        plt.figure()
-        plt.plot([1, 2])
-        wait_for_a_beat()
-        plt.savefig(io.BytesIO())
-"""
-
-
-@pytest.mark.matplotlib
-def test_a_worker_warns_once_of_pyplot_and_only_in_a_sync_handler(daemon, client):
-    kinds = {kind: f"handlers:{kind}" for kind in ("on_loop", "own", "shared")}
-    app = Application(daemon(handlers=CHARTS, config={"handlers": kinds}).start(), client)
-    for kind in ("on_loop", "own", "shared", "shared"):
-        app.call(kind, {})
-    assert app.daemon.stop() == 0
-    assert [record["running"] for record in app.daemon.log_records(PYPLOT)] == [["shared"]]

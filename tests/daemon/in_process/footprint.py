@@ -21,7 +21,11 @@ def settings() -> dict[str, Any]:
         "exit hooks": (atexit._ncallbacks(), len(threading._threading_atexits)),
         "logging": (root.level, list(root.handlers), logging.basicConfig, logging._warnings_showwarning),
         "streams": (sys.stdin, sys.stdout, sys.stderr, sys.stdout.line_buffering),
-        "imports": (list(sys.path), list(sys.meta_path), sys.dont_write_bytecode),
+        "imports": (
+            list(sys.path),
+            [finder for finder in sys.meta_path if type(finder).__module__ != "chronosd.import_hooks"],
+            sys.dont_write_bytecode,
+        ),
         "process": (os.getcwd(), dict(os.environ), gc.get_threshold(), gc.get_freeze_count()),
         "loop": loop and (loop.get_exception_handler(), loop.get_task_factory(), loop._default_executor),
     }
