@@ -35,4 +35,9 @@ CHANGES = (
     Change("enqueue to a server in Django's tests"),
     Change("set up logging under `if not logger.hasHandlers()`"),
     Change("use pyplot's current figure across tasks, or in a long-lived thread"),
+    Change("return or enqueue a class of a union whose members have the same JSON"),
+    Change("keep an enum member in a cursor, or return one from a step without a return type"),
+    Change("apply `@handler` twice to one function for one kind"),
+    Change("wait for a signal whose `type=` encrypts outside a model or dataclass"),
+    Change("read `model_fields_set`, or compare a model's stored JSON as bytes"),
 )

@@ -96,17 +96,21 @@ def test_distinct_members_and_subclasses_are_stored(value):
     assert json.loads(from_result(value, Approved | Escalated).result) == value.model_dump()
 
 
-def test_a_step_rejects_a_result_that_would_arrive_as_another_member():
+def test_a_step_does_not_store_a_result_that_a_rerun_would_read_as_another_member():
     def decide() -> Decision:
         return Denied(by="a")
 
     task = make_task({})
     with pytest.raises(SkipRetry, match="Denied would arrive as Approved"):
         task.step("decide", decide)
+    assert task.steps == {}
 
 
 @pytest.mark.parametrize("value", [Color.RED, {"colors": [Color.RED]}])
-def test_an_enum_is_rejected_in_a_cursor(value):
+def test_an_enum_is_rejected_in_an_untyped_step_and_in_a_cursor(value):
+    outcome = outcome_of(lambda: current_task().step("pick", lambda: value))
+    assert isinstance(outcome, Rejected)
+    assert "name Color in the function's return annotation" in outcome.error
     with pytest.raises(InvalidTask, match=r"Color\.RED would come back as its value"):
         make_task({}).cursor = value
 
