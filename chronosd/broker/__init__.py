@@ -22,3 +22,10 @@ transition out of the active state begins with XACK, and continues only if that 
 has already been moved. Recovery gives a task a new entry, so the holder of the old entry cannot finish the
 new attempt. No script parses a message; scripts only search its text for single fields, such as the kind.
 """
+
+import contextlib
+
+# redis-py, which is imported later, needs this module, which cannot be imported once the main thread has
+# ended. Without this import, a first call from another thread or from an atexit hook would then fail.
+with contextlib.suppress(RuntimeError):
+    import concurrent.futures.thread  # noqa: F401
