@@ -7,6 +7,9 @@ QUESTIONS = {
     "load a model once": "model",
     "flush queue": "How do I clear a queue",
     "how to get the return value of a job?": "How do I get a task's result",
+    "run a periodic task now": "now, by hand",
+    "p95 per kind": "How long does each kind",
+    "which breaking changes affect me": "Which breaking changes",
     "sentinel": "Sentinel",
 }
 """Maps each question to a part of the answer's heading."""
