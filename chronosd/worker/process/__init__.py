@@ -11,6 +11,7 @@
     orders        the supervisor's orders to a worker
     shared_state  warns if a task changes the working directory
     utilization   measures how busy the worker is, for ``min_workers``
+    lateness      notices an event loop that is often late
     relay         enqueues the tasks in the application's outbox
     publication   publishes the worker's kinds for producers
     exit_hooks    ends the process as the interpreter would

@@ -27,7 +27,7 @@ SETS_A_STATE = {
     *("scale", "quiet", "fetch", "cancel-workflow", "dismiss-job"),
 }
 """An older page asks for the same state as a new one."""
-DOES_NOT_DEPEND_ON_THE_PAGE = {"run-schedule", "restart"}
+DOES_NOT_DEPEND_ON_THE_PAGE = {"run-schedule", "restart", "profile"}
 
 
 @pytest.fixture(autouse=True)

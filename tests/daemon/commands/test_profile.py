@@ -1,0 +1,198 @@
+"""``chronosd profile`` finds the line that is slow, blocks or leaks."""
+
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from chronosd import State
+from tests.support.apps.profiled import COMPUTES, SECRET, SETUPS, WAITS, start_job
+from tests.support.waiting import LONG_S, wait_until
+
+SOURCE = """
+import asyncio, gc, json, os, sys, time, tracemalloc
+
+async def blocker(task):
+    while True:
+        time.sleep(0.8)
+        await asyncio.sleep(0.01)
+
+def sleeper(task):
+    open(f"sleeps-{os.getpid()}", "w").close()
+    while True:
+        if sys.getswitchinterval() < 0.001:
+            open(f"sampled-{os.getpid()}", "w").close()
+        time.sleep(0.01)
+
+def settings(task):
+    return [sys.getswitchinterval(), gc.get_threshold(), tracemalloc.is_tracing()]
+
+def until_traced(task):
+    open("started", "w").close()
+    while not tracemalloc.is_tracing():
+        time.sleep(0.01)
+    if (pid := os.fork()) == 0:
+        os._exit(tracemalloc.is_tracing() or gc.get_threshold()[0] == 0)
+    while tracemalloc.is_tracing():  # as if tracing had slowed it down without limit
+        time.sleep(0.01)
+    return os.waitpid(pid, 0)[1]
+
+KEPT = []
+
+def grow(task):
+    KEPT.append(b"x" * (300 << 20))
+"""
+LEAKING = """
+import json, time
+KEPT = []
+
+def work(secret):
+    open("truth", "w").close()
+    while True:
+        KEPT.append(json.loads('"' + secret * 300 + '"'))
+        time.sleep(0.02)
+"""
+
+
+@pytest.fixture
+def start(daemon):
+    def start(**keys):
+        kinds = ("blocker", "sleeper", "settings", "until_traced", "grow")
+        return daemon(
+            handlers=SOURCE, config={"handlers": {k: f"handlers:{k}" for k in kinds}, **keys}
+        ).start()
+
+    return start
+
+
+def call(client, kind):
+    return client.result(client.enqueue(kind, retention="1h"), timeout=LONG_S)
+
+
+def profile(one, *words):
+    done = one.run_command("profile", "--json", "--seconds=1", *words)
+    assert SECRET not in done.stdout + done.stderr
+    assert "failed" not in done.stderr
+    return json.loads(done.stdout)["lines"] if done.returncode == 0 else []
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        pytest.param(s, marks=[pytest.mark.slow] if s in ("gevent", "celery", "django") else [])
+        for s in SETUPS
+    ],
+)
+def test_the_computing_line_and_the_waiting_line_are_told_apart(daemon, setup):
+    start_job(one := daemon(), setup)
+
+    def has_both():
+        seen = [
+            (line["source"], next(iter(line["states"]))) for line in profile(one) if "job" in line["kind"]
+        ]
+        return (COMPUTES, "computing") in seen and any(WAITS in s and state == "waiting" for s, state in seen)
+
+    wait_until((one.directory / "truth").exists)
+    wait_until(has_both)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("setup", ["threads", "celery", "django"])
+def test_a_leak_is_shown_with_its_kind_and_line(daemon, setup):
+    start_job(one := daemon(), setup, LEAKING)
+    wait_until((one.directory / "truth").exists)
+
+    def growing():
+        return [line for line in profile(one, "--memory", "--seconds=2") if "growing" in line["states"]]
+
+    line = wait_until(growing)[0]
+    assert line["kind"] == ("shop.tasks.job" if setup == "django" else "job")
+    assert line["source"].startswith("KEPT.append(")
+    assert line["beneath"].startswith("json/decoder.py:")
+
+
+def test_doctor_names_the_command_that_finds_a_blocker_also_in_another_kinds_profile(start, client):
+    one = start()
+    client.enqueue("sleeper")
+    wait_until(lambda: [*one.directory.glob("sleeps-*")])
+    client.enqueue("blocker")
+    wait_until(lambda: one.ask("status")["workers"][0]["often_late"])
+
+    def late_loops():
+        findings = json.loads(one.run_command("doctor", "--json").stdout)["findings"]
+        return [finding for finding in findings if finding["code"] == "late-loop"]
+
+    assert wait_until(late_loops)[0]["remedy"] == "to find the line: chronosd profile"
+    assert "profile" not in [record["command"] for record in one.log_records("command received")]
+    blamed = r"blocker blocked the event loop .* at blocker \(handlers.py:6\)\n\nsleeper: "
+    wait_until(lambda: re.search(blamed, one.run_command("profile", "sleeper", "--seconds=2").stdout))
+    folded = r"^blocker;blocker \(handlers.py:6\);\[blocking\] \d+$"
+    wait_until(lambda: re.search(folded, one.run_command("profile", "--folded", "--seconds=2").stdout, re.M))
+
+
+@pytest.mark.slow(in_gate=True)
+def test_a_profile_survives_a_kill_and_a_reload_and_ends_at_ctrl_c(start, client):
+    one = start()
+    client.enqueue("sleeper")
+
+    def wait_sampled(count):
+        wait_until(lambda: len([*one.directory.glob("sampled-*")]) == count)
+
+    words = [sys.executable, "-m", "chronosd", "profile", "--seconds=300"]
+    with subprocess.Popen(
+        words, cwd=one.directory, env=one.environment, stdout=subprocess.PIPE, text=True
+    ) as command:
+        try:
+            wait_sampled(1)
+            assert "another profile is running" in one.ask("profile", seconds=1)["error"]
+            os.kill(one.worker_pids()[0], signal.SIGKILL)
+            wait_sampled(2)
+            assert one.ask("reload", wait=True)["ok"]
+            client.enqueue("sleeper")
+            wait_sampled(3)
+            command.send_signal(signal.SIGINT)
+            shown = command.communicate(timeout=LONG_S)[0]
+        finally:
+            command.kill()
+    assert command.returncode == 0
+    assert re.search(r"s in 3 workers.*\nsleeper: .* sleeper \(handlers.py:\d+\)", shown, re.DOTALL)
+
+
+def test_tracing_memory_ends_before_a_timeout_and_leaves_no_setting_changed(start, client, queue):
+    one = start()
+    before = call(client, "settings")
+    task = client.enqueue("until_traced", timeout="40s", max_retry=0, retention="1h")
+    wait_until((one.directory / "started").exists)
+    done = one.run_command("profile", "--memory", "--seconds=300")
+    assert done.stderr.startswith("tracing memory slows down one worker")
+    assert "so that a task of until_traced does not reach its timeout" in done.stderr
+    assert client.result(task, timeout=LONG_S) == 0, "a forked child inherits the profiler's settings"
+
+    idle = one.run_command("profile", "--seconds=1")
+    assert (idle.returncode, "no task was seen" in idle.stderr) == (1, True)
+    wait_until(lambda: call(client, "settings") == before)
+    assert not queue.ids(State.ARCHIVED)
+    wait_until(lambda: "it has no kind 'typo'" in one.run_command("profile", "typo", "--memory").stderr)
+    assert [one.ask("profile", seconds=bad)["code"] for bad in (0, 301, "1", None)] == [2] * 4
+
+
+@pytest.mark.slow
+def test_tracing_memory_ends_before_celerys_soft_time_limit(daemon):
+    one = daemon()
+    start_job(one, "celery", LEAKING + "from celery import Task\nTask.soft_time_limit = 40\n")
+    wait_until((one.directory / "truth").exists)
+    assert "does not reach its timeout" in one.run_command("profile", "--memory", "--seconds=300").stderr
+    assert "SoftTimeLimitExceeded" not in one.log_text()
+
+
+def test_a_worker_that_is_recycled_for_memory_names_its_kinds(start, client):
+    one = start(recycle={"max_memory": "250MiB"})
+    for kind in ("settings", "settings", "grow"):
+        call(client, kind)
+    record = wait_until(lambda: one.log_records("replacing worker"))[0]
+    assert record["ran_most"].startswith("settings (2)")
+    assert record["to_find_a_leak"].startswith("chronosd profile --memory")
