@@ -151,7 +151,7 @@ class ManyTasks(Reading):
             key: only tasks with this key.
             error: only tasks whose error contains this text, ignoring case.
             reason: only tasks that have failed for this reason, by its name: see `read_reasons`.
-            text: only tasks whose id, kind, key, arguments or error contain this text, ignoring case.
+            text: only tasks with this id, or whose kind, key, arguments or error contain it, ignoring case.
             since: only tasks archived at this unix time or later; ``state`` must be ``archived``.
             until: only tasks archived at this unix time or earlier; ``state`` must be ``archived``.
             among: only tasks that `count_tasks` has counted.
@@ -207,7 +207,7 @@ class ManyTasks(Reading):
             key: only tasks with this key.
             error: only tasks whose error contains this text, ignoring case.
             reason: only tasks that have failed for this reason, by its name: see `read_reasons`.
-            text: only tasks whose id, kind, key, arguments, error or wait contain this text, ignoring case.
+            text: as for `run_all`; it also matches what a task waits for.
             since: only tasks archived at this unix time or later; ``states`` must be ``["archived"]``.
             until: only tasks archived at this unix time or earlier; ``states`` must be ``["archived"]``.
             sleeping: by default, unfinished tasks that are under way are kept: waiting tasks, their children,

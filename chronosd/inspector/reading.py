@@ -288,7 +288,7 @@ class Reading(BlockingClient):
             state: a `State`, or its lower-case name.
             kind: only tasks of this kind.
             key: only tasks with this key.
-            text: only tasks whose id, kind, key, arguments, error or wait contain this text, ignoring case.
+            text: only tasks with this id, or whose kind, key, arguments, error or wait contain it.
             since: only tasks whose `ListedTask.at` is this unix time or later. That is when a task was
                 archived, is due (scheduled, retry), or expires (completed). No pending or active task
                 matches.
@@ -327,7 +327,7 @@ class Reading(BlockingClient):
 
         Args:
             queues: default: all queues.
-            text: only records whose id, kind, key, arguments, result or error contain it, ignoring case.
+            text: only records with this id, or whose kind, key, arguments, result or error contain it.
             since: only tasks that ended at this unix time or later.
             until: only tasks that ended at this unix time or earlier.
             after: ``next`` of the previous result, to continue the same search.

@@ -40,4 +40,6 @@ CHANGES = (
     Change("apply `@handler` twice to one function for one kind"),
     Change("wait for a signal whose `type=` encrypts outside a model or dataclass"),
     Change("read `model_fields_set`, or compare a model's stored JSON as bytes"),
+    Change("rerun a completed task with steps by `chronosd task run` in a script"),
+    Change("have saved the name of a group of errors, or select tasks by a part of their id"),
 )

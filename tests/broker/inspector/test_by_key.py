@@ -93,7 +93,7 @@ def test_tasks_are_listed_and_purged_by_kind(client: Client, call: Callable[...,
     )
 
 
-def test_pausing_a_kind_as_if_it_were_a_key_gets_a_warning(
+def test_pausing_a_kind_or_a_key_that_no_task_has_gets_a_warning(
     client: Client, client_url: str, namespace: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def warning(key: str) -> str:
@@ -106,4 +106,6 @@ def test_pausing_a_kind_as_if_it_were_a_key_gets_a_warning(
     client.enqueue("send", queue="mail")
     client.enqueue("both", queue="mail", key="both")
     assert "'send' is a kind, but queue 'mail' has no per_kind" in warning("send")
-    assert warning("both") == warning("acme") == ""
+    assert warning("both") == ""
+    assert warning("acme") == "warning: no pending or active task in queue 'mail' has the key 'acme'\n"
+    assert warning("BOHT").endswith("has the key 'BOHT' (did you mean 'both'?)\n")

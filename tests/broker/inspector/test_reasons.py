@@ -39,7 +39,7 @@ def letter(task_id: str, error: str, at: float = 0.0, kind: str = "k") -> Listed
         (["ValueError: a b c", "TypeError: a b c"], {"ValueError: a b c": 1, "TypeError: a b c": 1}),
         (["TimeoutError", "TimeoutError: no answer"], {"TimeoutError": 1, "TimeoutError: no answer": 1}),
         (["", " \n"], {"no error recorded": 2}),
-        (["E: one\ntwo", "E: one\nthree"], {"E: one": 2}),
+        (["E: one\ntwo", "E: one\nthree"], {"E: one two": 1, "E: one three": 1}),
     ],
     ids=lambda value: None if isinstance(value, dict) else value[0],
 )

@@ -49,14 +49,14 @@ def test_every_task_is_on_one_page_and_the_newest_or_next_is_on_the_first(
 
 def test_tasks_are_found_by_kind_and_by_a_text(bench: Bench, inspector: Inspector) -> None:
     put_in(bench, State.ARCHIVED, *(f"other{i}" for i in range(500)))
-    put_in(bench, State.ARCHIVED, "a-mara", kind="k")
+    put_in(bench, State.ARCHIVED, "mara-a", kind="k")
     put_in(bench, State.ARCHIVED, "b", kind="k", payload='{"to":"Mära@example.com"}'.encode())
     put_in(bench, State.ARCHIVED, "c", last_err="MARA is away")
     put_in(bench, State.ARCHIVED, "d", kind="mail:tamara")
     put_in(bench, State.ARCHIVED, *(f"more{i}" for i in range(300)))
-    assert [ids(page) for page in pages(inspector, State.ARCHIVED, text="mara")] == [["d", "c", "a-mara"]]
+    assert [ids(page) for page in pages(inspector, State.ARCHIVED, text="mara")] == [["d", "c", "mara-a"]]
     assert ids(search(inspector, State.ARCHIVED, text='"to": "mära@')) == ["b"]
-    assert ids(search(inspector, State.ARCHIVED, kind="k")) == ["b", "a-mara"]
+    assert ids(search(inspector, State.ARCHIVED, kind="k")) == ["b", "mara-a"]
     assert ids(search(inspector, State.ARCHIVED, kind="k", text="example")) == ["b"]
     last = search(inspector, State.ARCHIVED, text="nowhere")
     assert last == FoundTasks((), "", 804, 804)
@@ -167,12 +167,13 @@ def test_a_selection_of_none_does_nothing_and_one_of_too_many_is_refused(inspect
 
 def test_what_matches_is_run_or_deleted_up_to_an_instant(bench: Bench, inspector: Inspector) -> None:
     """A confirmation names how many tasks there are: those that are archived after it are left alone."""
-    put_in(bench, State.ARCHIVED, "a1", "b1", "b2", kind="k")
-    put_in(bench, State.ARCHIVED, "b3")
+    put_in(bench, State.ARCHIVED, "a1", kind="k")
+    put_in(bench, State.ARCHIVED, "b1", "b2", kind="k", last_err="busy")
+    put_in(bench, State.ARCHIVED, "b3", last_err="busy")
     bench.redis.zadd(bench.queue.archived, {"a1": 100, "b1": 100, "b2": 200, "b3": 100})
-    assert inspector.run_all("q", kind="k", text="b", until=150).moved == 1
+    assert inspector.run_all("q", kind="k", text="busy", until=150).moved == 1
     assert bench.look().waiting == ["b1"]
-    assert inspector.purge("q", ["archived"], kind="k", text="a", until=150).moved == 1
+    assert inspector.purge("q", ["archived"], kind="k", text="a1", until=150).moved == 1
     assert set(bench.look().sets[State.ARCHIVED]) == {"b2", "b3"}
 
 
@@ -198,3 +199,23 @@ def test_a_text_as_a_page_shows_it_selects_the_same_task_for_a_search_and_an_act
     assert inspector.count_tasks("q", ["archived"], text=shown).states == {"archived": 1}
     assert inspector.purge("q", ["archived"], text=shown).moved == 1
     assert ids(search(inspector, State.ARCHIVED)) == ["other"]
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("4711", {"4711", "by-argument"}),
+        ("47110815", set()),
+        ("face", set()),
+        ("aaaa", set()),
+        ("47110815-", {"47110815-aaaa-4711"}),
+        ("FACE4711", {"face4711-aaaa"}),
+        ("order-", {"order-4711"}),
+    ],
+)
+def test_an_id_matches_as_a_whole_or_by_a_prefix_that_is_no_coincidence(client, inspector, text, expected):
+    for task_id in ("4711", "47110815-aaaa-4711", "face4711-aaaa", "order-4711"):
+        client.enqueue("k", {}, task_id=task_id)
+    client.enqueue("k", {"number": 4711}, task_id="by-argument")
+    assert {task.id for task in inspector.search_tasks("default", "pending", text=text).tasks} == expected
+    assert inspector.purge("default", text=text).moved == len(expected)

@@ -301,7 +301,8 @@ def test_a_task_of_celery_that_is_run_again_is_not_said_to_have_succeeded(
 
         def run_again():
             client.result(task, timeout=LONG_S)
-            fields = dict(form_with(session.get(f"tasks/celery/{task.id}"), "Run again")) | {"do": "run"}
+            fields = dict(form_with(session.get(f"tasks/celery/{task.id}"), "Run again"))
+            fields |= {"do": "run", "sure": "yes"}
             text = session.post("do", data=fields, follow_redirects=True).text
             return "has not finished yet" not in text and text  # the console waits only for a second
 

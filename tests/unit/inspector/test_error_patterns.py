@@ -52,6 +52,11 @@ def rows(errors: list[str]) -> dict[str, int]:
         ("E: cannot send webhook {n}: 503", "E: cannot send webhook {n}: 410"),
         ("E: POST /charge/{n} -> 503", "E: POST /charge/{n} -> 402"),
         ("OSError: [Errno 2] in job {n}", "OSError: [Errno 13] in job {n}"),
+        ("E: API error {n}\ncard declined", "E: API error {n}\nupstream timeout"),
+        ("E: order {n}: no reply from 10.0.0.1:5432", "E: order {n}: no reply from 10.0.0.1:6379"),
+        ("E: order {n}: Error connecting to db:5432.", "E: order {n}: Error connecting to db:6432."),
+        ("E: Pool(host='a', port=443): order {n}", "E: Pool(host='a', port=8443): order {n}"),
+        ("E: order {n}: call failed ('10.0.0.1', 80)", "E: order {n}: call failed ('10.0.0.1', 81)"),
         ("S3Error: upload {n} failed", "S4Error: upload {n} failed"),
     ],
 )
@@ -65,6 +70,16 @@ def test_errors_that_differ_in_a_deciding_word_have_separate_rows(first: str, se
     [
         (["E: no order 17", "E: no order 3fa85f64-5717-4562-b3fc-2c963f66afa6"], "E: no order …"),
         (["E: 10.0.0.1:80 is down", "E: 10.0.7.23:80 is down"], "E: …:80 is down"),
+        (["E: reset by 10.0.0.1:50001", "E: reset by 10.0.0.1:60002"], "E: reset by 10.0.0.1:…"),
+        (["E: no user:17 at 12:30:45", "E: no user:18 at 13:31:46"], "E: no user:… at …:…:…"),
+        (
+            ["E: locked\n[parameters: ('ann',)]", "E: locked\n[parameters: ('bob', 'b')]"],
+            "E: locked [parameters: …",
+        ),
+        (
+            [f"E: invalid\nage\n  no number [input_value='{text}', input_type=str]" for text in ("a", "b c")],
+            "E: invalid age no number [input_value=…, input_type=str]",
+        ),
         (["E: ann@a.example is unknown", "E: bob@b.example is unknown"], "E: … is unknown"),
         (
             ["E: GET https://a.example/ann failed", "E: GET https://a.example/bob?x=y failed"],
@@ -94,12 +109,20 @@ def test_a_name_never_stands_for_a_status() -> None:
     assert rows(errors) == {"E: gateway said …": 20, "E: gateway said 503": 2, "E: gateway said 401": 1}
 
 
+def test_a_frequent_word_among_names_has_its_own_row() -> None:
+    errors = [f"E: gateway said {word}" for word in (*NAMES[:25], *["declined"] * 30, *["timeout"] * 9)]
+    assert rows(errors) == {"E: gateway said …": 34, "E: gateway said declined": 30}
+    letters = [letter(n, error, kind) for n, error in enumerate(errors) for kind in "kl"]
+    assert [cause.count for cause in causes_of(reasons_of(letters))] == [68, 60]
+
+
 def random_letters(rng: random.Random) -> list[ListedTask]:
     """Returns dead letters whose errors are nearly alike, so that patterns with gaps overlap."""
     words = ["card", "declined", "gateway", "status", "503", "401", "…", "a@b.example", "/var/x", "é"]
     fillers = [
         *[lambda: rng.choice(NAMES)] * 3,
         lambda: rng.choice(NAMES[:21]),
+        lambda: rng.choice(NAMES[: rng.choice([1, 75])]),
         lambda: rng.choice(words),
         lambda: f"req-{rng.randrange(1000)}",
         lambda: f"https://{rng.choice(NAMES)}.example/{rng.choice(NAMES)}",

@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import pytest
 from pydantic import AfterValidator, BaseModel, PlainSerializer, TypeAdapter
 
+from chronosd.cli.task.signal_value import signal_value
 from chronosd.errors import InvalidPayload, InvalidTask
 from chronosd.values.entered import check_copy, check_dates, read_plain, read_typed
 
@@ -39,6 +40,8 @@ def read_as(hint, text):
         (dict[str, Decimal | None], f'{{"{LONG}": -{LONG}}}', f'{{"{LONG}":"-{LONG}"}}'),
         (Order, '{"amount": 0.10, "share": 0.10}', '{"amount":"0.10","share":0.1}'),
         (tuple[str, Decimal], '["a \\" 1.50", 1.50]', '["a \\" 1.50","1.50"]'),
+        (tuple[Any, Decimal, Any, Decimal], "[0.10, 0.10, 0.10, 2.50]", '[0.1,"0.10",0.1,"2.50"]'),
+        (tuple[bool, int | bool, Any], "[true, false, true]", "[true,false,true]"),
         (list[int], "[9007199254740993]", "[9007199254740993]"),
         (float, "0.10000000000000001", "0.1"),
         (Any, "[0.1, 1.50, 1e2]", "[0.1,1.5,100.0]"),
@@ -62,6 +65,20 @@ def test_numbers_keep_their_value_and_decimals_their_digits(hint, text, encoded)
 def test_a_number_that_would_be_rounded_is_rejected(hint, text):
     with pytest.raises(InvalidTask, match="would be rounded"):
         read_as(hint, text)
+
+
+@pytest.mark.parametrize(
+    ("hint", "text"), [(int, "true"), (list[float], "[1, false]"), (Order, '{"amount": 1, "share": true}')]
+)
+def test_a_boolean_is_not_taken_for_a_number(hint, text):
+    with pytest.raises(InvalidTask, match=r"expected a number, got (true|false)"):
+        read_as(hint, text)
+
+
+@pytest.mark.parametrize("read", [read_plain, signal_value, lambda text: read_as(list[Order], text)])
+def test_a_field_that_is_given_twice_is_rejected(read):
+    with pytest.raises(InvalidTask, match="'amount' is given more than once"):
+        read('[{"share": 1, "amount": 1, "amount": 100}]')
 
 
 def test_without_a_type_only_a_number_that_changes_is_rejected():

@@ -20,7 +20,7 @@ def paused_keys(operator):
 def test_a_typed_key_is_trimmed_on_a_queue_that_keeps_up(flow, operator):
     flow.finish(flow.client.enqueue("k", key="globex").id)
     form = [*button(operator.get("/queues/default"), "pause-key"), ("key", "globex "), ("for", " ")]
-    assert submit(operator, form).startswith("Key globex is paused")
+    assert "has the key 'globex'. Key globex is paused" in submit(operator, form)
     flow.client.enqueue("k", key="globex")
     assert flow.fetch() == []
     assert paused_keys(operator) == ["globex"]

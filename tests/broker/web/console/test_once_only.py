@@ -1,11 +1,14 @@
 """Every form acts once, and a form of a page that is out of date is refused."""
 
 import asyncio
+import html
 from urllib.parse import urlencode
 
 import pytest
+from click.testing import CliRunner
 
 from chronosd import State
+from chronosd.cli.task.actions import run
 from chronosd.web.console import actions, task_actions
 from tests.support.interfaces.operator import button, confirmation, notice_after, operator_at, submit
 from tests.support.interfaces.views import form_with, get_complete
@@ -185,3 +188,17 @@ def test_a_full_server_still_deletes_a_task_once(fresh_bench, fresh_server, name
     assert submit(operator, form) == "Task a (mail:send) is deleted."
     assert fresh_bench.hash("a") == {}
     assert submit(operator, form).startswith("Task a (mail:send) is deleted. The form was")
+
+
+def test_a_completed_task_repeats_its_steps_only_after_a_question(flow, operator, bench_url, namespace, ns):
+    flow.client.enqueue("k", task_id="refund", retention="1h")
+    flow.succeed(flow.take("refund"))
+    with connect(bench_url) as redis:
+        redis.hset(ns.queue("default").task("refund"), mapping={"steps": 2, "step:pay": 1, "step:mail": 1})
+    question = operator.post("/do", button(operator.get(PAGE), "run"))
+    assert "are repeated: 'mail', 'pay'." in html.unescape(question.text)
+    refusal = CliRunner().invoke(run, ["refund", "--redis", bench_url, "--namespace", namespace])
+    assert "('mail', 'pay') without confirmation; add --yes" in refusal.output
+    assert flow.fetch() == []
+    submit(operator, confirmation(question))
+    flow.take("refund")
