@@ -1,26 +1,20 @@
 """Writes tasks to the outbox of a Django database, and sends them after its commit."""
 
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
 from django.db import Error, connections, transaction
 
-from chronosd.broker.commands import send, send_all
-from chronosd.broker.tasks.outbox import is_ordered, read_receipt
 from chronosd.client.client import Client
-from chronosd.client.delivery import batched
-from chronosd.client.draft import Draft
-from chronosd.client.outbox import OutboxRow, OutboxTask, draft_of_row, is_backing_off, shorten_receipts_of
+from chronosd.client.outbox import OutboxTask, shorten_receipts_of
+from chronosd.client.outbox.order import send_earlier_rows
 from chronosd.client.reporting import reporting
 from chronosd.contrib.django.commits import hook, is_in_test_case
 from chronosd.contrib.django.outbox import warn_if_overdue
-from chronosd.contrib.django.rows import delete_rows, insert_row, rows_of_key, without_waiting
+from chronosd.contrib.django.rows import delete_rows, insert_row, rows_with, without_waiting
 from chronosd.contrib.django.uncommitted import UncommittedTask
 from chronosd.contrib.outbox import Outbox
-from chronosd.errors import BrokerError, ChronosError
 
 _log = logging.getLogger("chronosd.client")
 
@@ -77,45 +71,10 @@ class _Batch:
         if self.client.core.is_recording:
             Outbox(self.client).send([written.task for written in self.committed])
             return
-        Outbox(self.client).send([written.task for written in self._in_order()])
+        core, tasks = self.client.core, {written.seq: written.task for written in self.committed}
+        Outbox(self.client).send(send_earlier_rows(core, tasks, partial(rows_with, self._alias), core.drive))
         self._delete_sent()
         warn_if_overdue(self._alias)
-
-    def _in_order(self) -> list[_Written]:
-        """Sends the earlier rows of the tasks' ordered keys. Returns the tasks that may follow now.
-
-        A transaction that has committed earlier may not have sent its task yet, or may have failed to.
-        """
-        firsts = {_line_of(written.task.draft): written for written in reversed(self.committed)}
-        firsts.pop(None, None)
-        if not firsts or is_backing_off(self.client.core.drafter):
-            return self.committed
-        core, blocked = self.client.core, set()
-        queues = {written.task.queue: written.task.draft.queue for written in firsts.values()}
-        try:
-            replies = core.drive(send_all([is_ordered(queue) for queue in queues.values()]))
-            ordered = {name for name, reply in zip(queues, replies, strict=True) if reply}
-            for line, first in firsts.items():
-                if first.task.queue in ordered and not self._send_earlier(first):
-                    blocked.add(line)
-        except BrokerError, Error:
-            blocked = set(firsts)
-        if blocked:
-            _log.warning("could not send the earlier tasks of a key; a daemon will send all of them in order")
-        return [written for written in self.committed if _line_of(written.task.draft) not in blocked]
-
-    def _send_earlier(self, first: _Written) -> bool:
-        """Sends the rows that precede a task in its key. Returns whether Redis has answered for all."""
-        core, line = self.client.core, _line_of(first.task.draft)
-        assert line is not None
-        if not (newest := rows_of_key(self._alias, line[1], before=first.seq, most=1)):
-            return True
-        for draft in _drafts(newest, line):
-            if core.drive(send(read_receipt(draft.queue, draft.receipt))) is not None:
-                return True  # its sender has sent the rows before it
-        drafts = list(_drafts(rows_of_key(self._alias, line[1], before=first.seq)[::-1], line))
-        core.dispatcher.deliver(list(batched(drafts)))
-        return not any(isinstance(draft.reply, BrokerError) for draft in drafts)
 
     def _delete_sent(self) -> None:
         # The relay reports a conflict in the row's column `error`.
@@ -133,16 +92,3 @@ class _Batch:
             _log.debug("a daemon will delete the outbox rows of the sent tasks: %s", error)
         else:
             shorten_receipts_of(self.client.core, sent.values())
-
-
-def _line_of(draft: Draft) -> tuple[str, str] | None:
-    """Returns the Redis key of a task's stream and the task's key; None if it has no key."""
-    flow = draft.new.flow
-    return (draft.queue.stream, flow.key) if flow and flow.key else None
-
-
-def _drafts(rows: Sequence[OutboxRow], line: tuple[str, str]) -> Iterator[Draft]:
-    for row in rows:
-        with suppress(ChronosError):  # the relay reports an invalid row
-            if _line_of(draft := draft_of_row(row)) == line:
-                yield draft

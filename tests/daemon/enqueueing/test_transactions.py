@@ -11,8 +11,13 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, cre
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from chronosd import Client, Inspector, connect, handler, headers
+from chronosd.broker.commands import send
+from chronosd.broker.key_limits import KeyLimit, KeyLimits
+from chronosd.broker.tasks.index import store_key_limits
+from chronosd.client import outbox
 from chronosd.client.outbox.relay import Relay
 from chronosd.client.outbox.table import DDL
+from chronosd.contrib.outbox import Outbox
 from chronosd.testing import RecordingClient, Succeeded
 from tests.support.apps.outboxes import ASYNC, drivers, result, rows, url_of
 from tests.support.apps.outboxes import shop as shop
@@ -103,8 +108,11 @@ def test_it_works_without_returning_as_on_mysql(client):
             session.execute(text(DDL["mysql"]))
             engine.dialect.insert_returning = False  # MariaDB has it
             asyncio.run(use_savepoints(session, client, False))
+            session.rollback()
+            assert sent(client) == ["first", "commit", "next"]
+            Inspector.sharing(client).purge("default")
+            asyncio.run(post_in_order(session, client, False))
         engine.dispose()
-    assert sent(client) == ["first", "commit", "next"]
 
 
 @drivers("pysqlite", "psycopg")
@@ -144,6 +152,49 @@ def test_without_redis_the_commit_succeeds_and_the_relay_sends_with_headers(engi
         assert relay.run_once().sent == 1
     found = Inspector.sharing(client).find_task(task.id)
     assert (found.headers, found.message.no_archive) == ({"tenant": "Zoë\n'"}, True)
+
+
+async def post_in_order(session, client, is_async):
+    """Commits tasks of an ordered key, of which some are not sent, as if their process were slow."""
+    limits = KeyLimits(KeyLimit(ordered=True))
+    client.core.drive(
+        send(store_key_limits(client.core.namespace.queue("default"), limits, may_replace=True))
+    )
+    key, slow = 'Zoë "5%_\\/', Outbox(client)
+    for name in ("a", "unsent", "of another key", "also unsent", "b", "c"):
+        if len(name) == 1:
+            bound = ship.using(transaction=session, key=key)
+            await result((bound.aenqueue if is_async else bound.enqueue)(name))
+        else:
+            add = slow.aadd if is_async else slow.add
+            await result(add(session, ship.bind(name), key=key.upper() if "key" in name else key))
+        await result(session.commit())
+    assert sent(client) == ["a", "unsent", "also unsent", "b", "c"]
+
+
+@drivers("pysqlite", "psycopg", *ASYNC)
+def test_an_ordered_key_follows_the_commits_although_an_earlier_task_is_not_sent_yet(shop, driver, client):
+    async def main():
+        is_async = driver in ASYNC
+        create = create_async_engine if is_async else create_engine
+        engine = create(url_of(shop, driver), pool_size=1, max_overflow=0)
+        session = (async_sessionmaker if is_async else sessionmaker)(engine)()
+        try:
+            await post_in_order(session, client, is_async)
+        finally:
+            await result(session.close())
+            await result(engine.dispose())
+
+    asyncio.run(main())
+
+
+@drivers("pysqlite")
+def test_a_task_with_a_key_keeps_later_commits_from_waiting_for_a_failed_server(engine, shop, namespace):
+    away = Client(f"unix://{shop.folder}/absent", namespace=namespace, timeout=0.05)
+    with away, connect(away), engine.begin() as connection:
+        task = ship.using(transaction=connection, key="account").enqueue("a")
+    assert away.core.drafter in outbox._backoff_until
+    assert rows(shop) == [task.id]
 
 
 @drivers("pysqlite")
