@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from time import monotonic
 from typing import Final
-from weakref import WeakSet, WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary, ref
 
 from django.db import connections
 
@@ -46,9 +46,12 @@ class UncommittedTask:
         self._send: Callable[[], None] | None = send
         self._overtaken: dict[str, Overtaken] = {}
         self._polls, self._polled_at = 0, 0.0
-        self.keys = [*filter(None, (draft.new.id, (draft.queue.name, draft.new.id), lock_of(draft)))]
-        for key in self.keys:
-            _own.tasks[key] = self
+        self._withdrawal: ref[Callable[[], None]] | None = None
+        """The commit callback that cancels the task. A rollback drops it, which ends this reference."""
+        keys = filter(None, (draft.new.id, (draft.queue.name, draft.new.id), lock_of(draft)))
+        self._peers = [_own.tasks.setdefault(key, WeakSet()) for key in keys]
+        for peers in self._peers:
+            peers.add(self)
         _of_all_threads[draft.new.id] = self
 
     def register_first(self) -> None:
@@ -68,7 +71,7 @@ class UncommittedTask:
 
     def is_waiting(self) -> bool:
         """Whether the task is neither sent, cancelled nor rolled back. Call it in the task's thread."""
-        if not self._waiting or position_of(self._withdrawn, self._waiting[0]) is not None:
+        if not self._waiting or (self._withdrawal and self._withdrawal()):
             return False
         return self._send is not None and all(
             position_of(self.committed, alias) is not None for alias in self._waiting
@@ -80,8 +83,9 @@ class UncommittedTask:
         connection = connections[alias]
         if self._seq is not None and not is_broken(connection):
             delete_rows(alias, {self._seq: self.draft.new.id})
-        connection.run_on_commit.insert(position_of(self.committed, alias), hook(alias, self._withdrawn))
-        _own.withdrawn.add(self)
+        callback = partial(self._withdrawn)
+        connection.run_on_commit.insert(position_of(self.committed, alias), hook(alias, callback))
+        self._withdrawal = ref(callback)
 
     def _withdrawn(self) -> None:
         self._send = None
@@ -115,11 +119,10 @@ class UncommittedTask:
 
 class _OwnTasks(threading.local):
     def __init__(self) -> None:
-        self.tasks: WeakValueDictionary[object, UncommittedTask] = WeakValueDictionary()
+        self.tasks: WeakValueDictionary[object, WeakSet[UncommittedTask]] = WeakValueDictionary()
+        """The tasks by the keys of `find`, including cancelled ones, which a rollback may restore."""
         self.last: WeakValueDictionary[str, UncommittedTask] = WeakValueDictionary()
         """The task that has registered last with each database, keyed by its alias."""
-        self.withdrawn: WeakSet[UncommittedTask] = WeakSet()
-        """The cancelled tasks. A later task may have taken their keys, and been rolled back."""
 
 
 _own = _OwnTasks()
@@ -128,9 +131,7 @@ _of_all_threads: WeakValueDictionary[str, UncommittedTask] = WeakValueDictionary
 
 def find(key: object) -> UncommittedTask | None:
     """Finds a task of this thread's transactions by its id, its (queue, id), or its `lock_of`."""
-    if (task := _own.tasks.get(key)) and task.is_waiting():
-        return task
-    return next((task for task in _own.withdrawn if key in task.keys and task.is_waiting()), None)
+    return next((task for task in _own.tasks.get(key, ()) if task.is_waiting()), None)
 
 
 def own_task(task_id: str, queue: str | None) -> UncommittedTask | None:
@@ -141,7 +142,7 @@ def own_task(task_id: str, queue: str | None) -> UncommittedTask | None:
 def of_another_thread(task_id: str) -> Draft | None:
     """Returns the draft of a task that waits for a commit in another thread of this process."""
     task = _of_all_threads.get(task_id)
-    is_other = task is not None and _own.tasks.get(task_id) is not task
+    is_other = task is not None and task not in _own.tasks.get(task_id, ())
     return task.draft if task and is_other and task.draft.reply is None else None
 
 
