@@ -34,6 +34,12 @@ IN_ONE_PROCESS = {
     f"{DUMMY}refresh_result_async": "the same",
 }
 """The tests that only a backend can pass which runs tasks where they are enqueued, or not at all, and why."""
+BEFORE_THE_COMMIT = {
+    f"test_{name.lower()}_backend.{name}BackendTransactionTestCase"
+    ".test_doesnt_wait_until_transaction_commit_by_default"
+    for name in ("Immediate", "Dummy")
+}
+"""The tests that expect a task not to join the open transaction."""
 
 
 @pytest.mark.slow
@@ -58,6 +64,7 @@ def test_djangos_tests_of_its_backends_pass_but_for_those_that_ask_for_one_proce
     assert ended.returncode == 0, ended.stderr
     found = json.loads(ended.stdout.splitlines()[-1])
     assert found["run"] > 50
-    others = {name: problem for name, problem in found["failed"].items() if name not in IN_ONE_PROCESS}
+    expected = IN_ONE_PROCESS.keys() | BEFORE_THE_COMMIT
+    others = {name: problem for name, problem in found["failed"].items() if name not in expected}
     assert others == {}
-    assert found["failed"].keys() == IN_ONE_PROCESS.keys()
+    assert found["failed"].keys() == expected

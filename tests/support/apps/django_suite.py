@@ -6,6 +6,7 @@ Those tests are written for Django's `ImmediateBackend` and `DummyBackend`. This
 
 import json
 import time
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -69,9 +70,11 @@ def run_suite() -> None:
     import django
     from django.test.runner import DiscoverRunner
 
+    default_client: Any = import_module("chronosd.functions.default_client")
     django.setup()
     runner = DiscoverRunner(verbosity=0, interactive=False)
     runner.setup_test_environment()
+    default_client.test_wants_server = True
     databases = runner.setup_databases()
     result = runner.run_suite(runner.build_suite(["tasks"]))
     runner.teardown_databases(databases)
