@@ -1,6 +1,7 @@
 """``chronosd actions``: what operators do is written down, by the commands and by `Inspector`."""
 
 import json
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -8,6 +9,7 @@ from typing import Any
 import pytest
 
 from chronosd import Inspector
+from chronosd.broker.admin.action_log import Action
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.enqueue import register_queues
 from chronosd.broker.tasks.finish import Archived
@@ -15,6 +17,7 @@ from chronosd.broker.tasks.schedule import enqueue_now, schedules_of
 from chronosd.cli.main import main
 from chronosd.config.load import load
 from chronosd.errors import TaskIdConflict
+from chronosd.supervisor.maintenance.action_log import ActionLog
 from tests.support.queues.bench import Bench
 
 
@@ -180,3 +183,19 @@ def test_a_schedule_that_is_not_in_the_file_is_refused(
     assert "no schedule 'nightli' in chronos.yaml (did you mean 'nightly'?)" in capsys.readouterr().err
     assert main(["schedule", "run", "nightly", "--redis", bench_url]) == 2
     assert "pass -c FILE" in capsys.readouterr().err
+
+
+def test_a_daemons_action_has_one_row_with_its_outcome_and_the_time_of_its_request(
+    bench, inspector, monkeypatch
+):
+    log, monotonic = ActionLog(bench.namespace, "web1"), time.monotonic
+    with monkeypatch.context() as earlier:
+        earlier.setattr(time, "monotonic", lambda: monotonic() - 3600)
+        log_outcome = log.add(Action("restart", "", detail="begun"))
+    inspector.pause("q")
+    for detail in ("begun", "failed"):
+        bench.runner.drive(log.run_once())
+        pause, restart = inspector.actions(2)
+        assert (pause.action, restart.detail) == ("queue pause", detail)
+        assert pause.at - restart.at == pytest.approx(3600, abs=60)
+        log_outcome("failed")

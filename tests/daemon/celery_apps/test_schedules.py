@@ -103,7 +103,8 @@ def test_the_default_schedulers_entries_are_listed(program, redis, ns, redis_url
     assert items["weekend"]["spec"] == "0,30 8-9 * * sat,sun"
     assert items["due"]["last_fired"] >= began
     assert items["due"]["next_times"][0] - items["due"]["last_fired"] == pytest.approx(3600, abs=60)
-    assert (cells["due"][1], last_task(redis_url, namespace, "due")) == ("every 1h", "Sent to Celery")
+    assert cells["due"][1] == "every 1h"
+    wait_until(lambda: last_task(redis_url, namespace, "due") == "Succeeded")
     assert (items["own"]["spec"], items["own"]["next_times"]) == ("Counting", [])
     assert {entry.note for entry in one.ledger.entries("asked")} == {"is_due"}, "only Celery's entry asks"
     assert "hunter2" not in str(redis.hgetall(ns.beat_entries))
@@ -121,10 +122,27 @@ settings.configure(INSTALLED_APPS=["django_celery_beat"], DATABASES={"default": 
 django.setup()
 """
 
+CHARGE = """
+@app.task
+def charge(fails):
+    assert not fails
+"""
+
+
+def wait_for_outcomes(url, namespace):
+    """Waits until the two entries of one task have different outcomes."""
+    expected = {"good": "succeeded", "bad": "archived"}
+
+    def outcomes():
+        items = listed(url, namespace)
+        return {name: (items[name]["last_task"] or {}).get("end") for name in expected if name in items}
+
+    wait_until(lambda: outcomes() == expected)
+
 
 @pytest.mark.django_celery_beat
 def test_django_celery_beats_entries_are_listed(program, redis, ns, redis_url, namespace):
-    one = program(DJANGO, beat=True, settings={"beat_scheduler": "django"})
+    one = program(DJANGO + CHARGE, beat=True, settings={"beat_scheduler": "django"})
     one.script("""
         from datetime import UTC, datetime
         from django.core.management import call_command
@@ -141,11 +159,22 @@ def test_django_celery_beats_entries_are_listed(program, redis, ns, redis_url, n
         add("later", interval=daily, start_time=far)
         add("once", clocked=ClockedSchedule.objects.create(clocked_time=far), one_off=True)
         add("disabled", interval=daily, enabled=False)
+        for name, args in {"good": "[false]", "bad": "[true]"}.items():
+            due = {"interval": daily, "last_run_at": datetime(2020, 1, 1, tzinfo=UTC)}
+            PeriodicTask.objects.create(name=name, task="shop.charge", args=args, **due)
     """)
     one.start()
+    wait_for_outcomes(redis_url, namespace)
     items = wait_until(lambda: listed(redis_url, namespace))
     assert list(items) == list(rows(redis_url, namespace))
-    assert items.keys() - {"celery.backend_cleanup"} == {"at 1", "at 9", "at 17", "ran", "later", "once"}
+    assert items.keys() - {"celery.backend_cleanup", "good", "bad"} == {
+        "at 1",
+        "at 9",
+        "at 17",
+        "ran",
+        "later",
+        "once",
+    }
     assert [local_time(items[f"at {n}"], "Asia/Kathmandu") for n in (1, 9, 17)] == ["01:30", "09:30", "17:30"]
     assert (items["at 9"]["spec"], items["at 9"]["timezone"]) == ("30 9 * * *", "Asia/Kathmandu")
     assert items["ran"]["next_times"][0] - items["ran"]["last_fired"] == pytest.approx(86_400, abs=60)
@@ -153,6 +182,30 @@ def test_django_celery_beats_entries_are_listed(program, redis, ns, redis_url, n
         assert items[name]["next_times"] == [pytest.approx(4_102_444_800, abs=60)]
         assert items[name]["last_fired"] is None
     assert "hunter2" not in str(redis.hgetall(ns.beat_entries))
+
+
+def test_redbeats_entries_are_listed(program, redis_url, namespace):
+    settings = {
+        "beat_scheduler": "redbeat.RedBeatScheduler",
+        "redbeat_redis_url": redis_url,
+        "redbeat_key_prefix": f"{namespace}:redbeat:",
+    }
+    one = program(CHARGE, beat=True, settings=settings)
+    one.script("""
+        from datetime import UTC, datetime
+        from celery.schedules import crontab
+        from redbeat import RedBeatSchedulerEntry as Entry
+
+        for name in ("good", "bad", "disabled"):
+            options = {"last_run_at": datetime(2020, 1, 1, tzinfo=UTC), "enabled": name != "disabled"}
+            Entry(name, "shop.charge", 86400, args=[name == "bad"], app=app, **options).save()
+        Entry("nightly", "shop.charge", crontab(30, 3), app=app).save()
+    """)
+    one.start()
+    wait_for_outcomes(redis_url, namespace)
+    items = listed(redis_url, namespace)
+    assert items.keys() - {"celery.backend_cleanup"} == {"good", "bad", "nightly"}
+    assert (items["nightly"]["spec"], local_time(items["nightly"], "UTC")) == ("30 3 * * *", "03:30")
 
 
 def test_another_scheduler_is_named_as_not_listable(program, redis_url, namespace):

@@ -4,18 +4,27 @@ import json
 import os
 import re
 import signal
+import ssl
+import time
 import urllib.error
 import urllib.request
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPResponse
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 from urllib.parse import urlencode
 
-from chronosd.config.users import User, hash_password, read_users, write_users
+import httpx
+
+from chronosd import Inspector
+from chronosd.config.users import User, hash_password, read_session_key, read_users, write_users
+from chronosd.web.console.sessions import sign, verify
 from tests.support.daemons.daemon import Daemon, MakeDaemon
 from tests.support.interfaces.scrape import address, get
 from tests.support.processes import wait_gone
+from tests.support.servers.tls import CERTIFICATE, TlsEnd
 from tests.support.waiting import LONG_S, wait_until
 
 CONSOLE: dict[str, Any] = {"listen": "127.0.0.1:0", "console": True}
@@ -104,10 +113,7 @@ def test_a_link_works_once_also_if_the_web_process_was_replaced_meanwhile(daemon
 def test_after_a_logout_a_copy_of_the_cookie_opens_nothing_on_any_daemon_or_after_a_reload(
     daemon: MakeDaemon, shared_url: str, tmp_path: Path
 ) -> None:
-    key = tmp_path / "key"
-    key.touch(0o600)
-    key.write_text("k" * 32)
-    http = {**CONSOLE, "session_key_file": str(key)}
+    http = shared_key(tmp_path)
     first, second = (daemon(redis_url=shared_url, http=http).start() for _ in range(2))
     browser, copy, other = Browser(), Browser(), Browser()
     assert [one.status(link(first)) for one in (browser, other)] == [303, 303]
@@ -129,6 +135,60 @@ def test_after_a_logout_a_copy_of_the_cookie_opens_nothing_on_any_daemon_or_afte
     assert first.ask("reload", wait=True)["ok"]
     wait_gone([web.pid])
     assert (statuses(copy), statuses(other)) == ([303, 303], [200, 200])
+
+
+def shared_key(directory: Path) -> dict[str, Any]:
+    """Returns the key ``http`` for daemons that accept each other's sessions."""
+    key = directory / "key"
+    key.touch(0o600)
+    key.write_text("k" * 32)
+    return {**CONSOLE, "session_key_file": str(key)}
+
+
+def token_in(page: str) -> str:
+    return re.findall(r'name="token" value="(\w+)"', page)[0]
+
+
+def test_two_daemons_perform_a_form_once_and_refuse_its_session_after_twelve_hours(
+    daemon: MakeDaemon, inspector: Inspector, tmp_path: Path
+) -> None:
+    daemons = [daemon(http=shared_key(tmp_path)).start() for _ in range(2)]
+    bases = [f"http://{address(one)}/" for one in daemons]
+    browser, began = Browser(), int(time.time())
+    browser.ask(link(daemons[0]))
+    ((name, cookie),) = browser.cookies.items()
+    form = {"do": "pause", "queue": "default", "token": token_in(browser.read(bases[0]))}
+    with ThreadPoolExecutor(2) as threads:
+        answers = list(threads.map(lambda base: browser.ask(f"{base}do", form), bases))
+    assert [answer.status for answer in answers] == [303, 303]
+    assert sum(len(one.log_records("action")) for one in daemons) == 1
+    assert inspector.resume("default")
+
+    key = read_session_key(str(tmp_path / "key"))
+    purpose, user, until, *rest = verify(key, cookie)
+    assert began <= until - 12 * 3600 <= time.time()
+    for age_h, status in ((11, 200), (12, 303)):  # the cookie of a login that many hours ago
+        browser.cookies = {name: sign(key, purpose, user, until - age_h * 3600, *rest)}
+        assert [browser.status(f"{base}actions") for base in bases] == [status, status]
+    browser.ask(f"{bases[1]}do", {**form, "back": "actions"})
+    assert (refusals(daemons[1]), inspector.paused_queues()) == (["not logged in"], ())
+
+
+def test_behind_tls_a_login_and_a_form_work_with_secure_cookies(
+    daemon: MakeDaemon, inspector: Inspector
+) -> None:
+    with TemporaryDirectory() as short, TlsEnd(f"unix://{short}/web") as proxy:
+        url = f"https://localhost:{proxy.port}"
+        one = daemon(http={"listen": f"unix:{short}/web", "console": True, "url": url}).start()
+        trust = ssl.create_default_context(cafile=CERTIFICATE)
+        with httpx.Client(base_url=url, verify=trust, follow_redirects=True, timeout=LONG_S) as browser:
+            form = {"do": "pause", "queue": "default", "token": token_in(browser.get(link(one)).text)}
+            answer = browser.post("/do", data=form, headers={"origin": url})
+            assert "Queue default is paused" in answer.text
+            assert "; Secure" in answer.history[0].headers["set-cookie"]
+            assert [cookie.secure for cookie in browser.cookies.jar] == [True]
+            assert "cookie" not in browser.build_request("GET", url.replace("https", "http")).headers
+        assert (inspector.paused_queues(), one.stop()) == (("default",), 0)
 
 
 def test_users_are_added_changed_and_removed_while_the_daemon_runs(daemon: MakeDaemon) -> None:

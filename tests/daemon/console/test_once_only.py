@@ -106,7 +106,7 @@ def test_a_double_click_reports_a_delivered_signal_as_sent(tab, shop, client, in
     press_twice(page, "Send signal", lambda: client.status(task).state is State.COMPLETED)
     expect(page.locator("p.notice")).to_contain_text("Signal approve is sent")
     (logged,) = [action.detail for action in inspector.actions() if action.task == task.id]
-    assert logged in ("approve: accepted", "approve: not yet checked by the task")
+    assert logged in ("approve: value delivered", "approve: value not yet checked")
 
 
 def test_back_after_a_confirmed_action_leads_to_a_page(tab, shop, client):

@@ -98,9 +98,7 @@ def test_find_says_so_if_the_history_cannot_be_read(bench, page):
     assert "The history could not be read: WRONGTYPE" in text
 
 
-def test_the_page_of_a_deleted_task_leads_to_its_record(bench, bench_url, page):
+def test_the_page_of_a_deleted_task_shows_its_record(bench, bench_url, page):
     add(bench, [record("a/1", ending="invoice 7")])
-    answer = views.visitor(bench_url, bench.namespace.prefix).get("/tasks/q/a~2F1")
-    assert answer.status == 404
-    link = html.unescape(re.search(r'href="[./]+(history\?[^"]+)"', answer.text)[1])
-    assert "invoice 7" in page(f"/{link}")
+    assert "invoice 7" in page("/tasks/q/a~2F1")
+    assert views.visitor(bench_url, bench.namespace.prefix).get("/tasks/q/a").status == 404

@@ -1,20 +1,23 @@
 """The page Schedules: a schedule's latest task, its outcome, and the time zone of its row."""
 
 import html
+import json
 import re
 
 import pytest
 
 from chronosd import Client
 from chronosd.broker.admin.kinds import Publication, PublishedKind
+from chronosd.broker.tasks.beat import BeatEntry, entry_id, note_sent, publish_entries
 from chronosd.broker.tasks.outcomes import keep_outcome
-from chronosd.broker.tasks.schedule import enqueue_now
+from chronosd.broker.tasks.schedule import enqueue_now, fire
 from chronosd.config.load import parse
 from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
 from chronosd.web.console.app import build
 from tests.support.interfaces.schedule_rows import last_task, listed, rows
 from tests.support.interfaces.visitor import Visitor
 from tests.support.queues.ended import add, record
+from tests.support.queues.ends import archive
 from tests.support.queues.schedules import KIND, look, make, server_now
 from tests.support.waiting import LONG_S
 
@@ -112,3 +115,60 @@ def test_the_next_time_is_in_the_zone_of_the_schedule(bench, bench_url, zone):
     _, when, following, *_ = rows(bench_url, bench.namespace.prefix)["tick"]
     assert when == f"every day at 03:00 0 3 * * * {zone}"
     assert re.search(r" 03:00(:00)?$", following)
+
+
+def test_an_edited_schedule_shows_the_last_task_of_its_name_and_when_that_ended(bench, bench_url, shown):
+    earlier, at = make("@every 7s"), server_now(bench) - 3600
+    assert bench.run(fire(bench.namespace, earlier, at, 0)).word == "fired"
+    look(bench, SCHEDULE)
+    assert shown() == "Pending"
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
+        client.cancel(earlier.task_id(at), queue="q")
+    last = listed(bench_url, bench.namespace.prefix)["tick"]["last_task"]
+    assert (shown(), last["id"], last["at"]) == ("Cancelled", earlier.task_id(at), at)
+    assert last["ended_at"] >= at + 3600
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({}, "Dead letter"),
+        ({"cancel": "0-0"}, "Cancelled"),
+        ({"error": "expired", "expires_at": 1}, "Expired"),
+    ],
+)
+def test_a_dead_letter_that_is_no_failure_is_called_so(bench, fired_at, shown, fields, text):
+    task_id = SCHEDULE.task_id(fired_at)
+    bench.run(archive(bench, bench.take(task_id), bench.stored(task_id)))
+    bench.redis.hset(bench.queue.task(task_id), mapping={"crashes": 0, **fields})
+    assert shown() == text
+
+
+def test_an_entry_of_beat_is_overdue_only_if_its_leader_is_silent(bench, bench_url):
+    now, entries = server_now(bench), bench.namespace.beat_entries
+    entry = BeatEntry("often", "k", "@every 2s", "", now - 5, now - 7)
+    for silent_s, is_overdue in ((-LONG_S, False), (45, True)):
+        bench.redis.hset(entries, "shop", json.dumps([now - silent_s, "", [entry]]))
+        assert rows(bench_url, bench.namespace.prefix)["often"][2].count(" ago") == is_overdue
+
+
+def test_an_entry_of_beat_shows_only_what_is_known_of_its_own_last_send(bench, shown):
+    def publish(last_at):
+        entry = BeatEntry("often", "k", "@every 2s", "", None, last_at)
+        bench.run(publish_entries(bench.namespace, "shop", [entry], "")[0])
+
+    publish(None)
+    bench.run(note_sent(bench.namespace, entry_id("another", "often"), 1000, ""))
+    assert shown("often") == "never"
+    bench.run(note_sent(bench.namespace, entry_id("shop", "often"), 1000 * server_now(bench), ""))
+    assert shown("often") == "Not sent"
+    publish(server_now(bench) + 60)  # as after a leader that records nothing
+    assert shown("often").startswith("Sent to Celery")
+
+
+def test_long_names_are_shown_whole(bench, bench_url):
+    names = {f"{'customer:' * 10}{number}" for number in (1, 2)}
+    with Client(bench_url, namespace=bench.namespace.prefix, timeout=LONG_S) as client:
+        for name in names:
+            client.schedule(name, KIND, {}, every="1h", queue="q")
+    assert rows(bench_url, bench.namespace.prefix).keys() == names

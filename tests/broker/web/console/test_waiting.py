@@ -295,7 +295,7 @@ def test_the_console_reports_that_the_task_has_rejected_the_value(rejecting, ben
     operator = operator_at(bench_url, namespace, tmp_path)
     answer = operator.post("/do", (signal_form(operator, rejecting) | {"value": '"seven"'}).items())
     assert re.search(r"has rejected the value, and goes on waiting: .* not a valid int", answer.text)
-    assert "count: rejected" in operator.get("/actions").text
+    assert "count: value invalid" in operator.get("/actions").text
 
 
 def test_a_child_that_has_succeeded_is_linked_while_it_is_stored(flow, parent, inspector):
