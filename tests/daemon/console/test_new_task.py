@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
+from pydantic import BaseModel
 
 from chronosd import Client, State
 from chronosd.inspector.operations import declared_kinds
@@ -33,7 +34,7 @@ ENCRYPTED = """
     from decimal import Decimal
     from typing import Annotated
 
-    from chronosd import handler
+    from chronosd import Kind, Task, handler
     from pydantic import BaseModel, BeforeValidator, PlainSerializer
 
     def decrypt(value):
@@ -49,6 +50,19 @@ ENCRYPTED = """
     @handler("refund", key=lambda customer, **_: customer, max_retry=2, retention="1d")
     def refund(customer: str, amounts: list[Decimal], reason: str = "none") -> str:
         return " ".join(map(str, amounts))
+
+    class Patch(BaseModel):
+        name: str | None = None
+        city: str | None = None
+        email: str | None = None
+
+    @handler("update", retention="1h")
+    def update(patch: Patch) -> dict:
+        return patch.model_dump(exclude_unset=True)
+
+    @Kind("patch", Patch, retention="1h").handler
+    def patch(task: Task[Patch]) -> dict:
+        return task.args.model_dump(exclude_unset=True)
 """
 
 SLOW = """
@@ -103,7 +117,7 @@ class Session(httpx.Client):
 
 @pytest.fixture
 def bank(daemon, inspector):
-    http = CONSOLE | {"enqueue": {"debit": {}, "refund": {}}}
+    http = CONSOLE | {"enqueue": {"debit": {}, "refund": {}, "update": {}, "patch": {}}}
     config = {"handlers": ["handlers"], "queues": ["default", "tenants2"], "http": http}
     inspector.pause_key("tenants2", "other")  # idle workers notice a queue's first paused key late
     one = daemon(handlers=ENCRYPTED, config=config).start()
@@ -167,6 +181,22 @@ def test_a_copy_encrypts_a_corrected_field(session, client, inspector):
     form = session.form_for_copy(original)
     session.post("do", data=form | {"value": json.dumps(args | {"account": {"iban": "DE89"}})})
     assert inspector.find_task(form["id"]).args["account"] == {"iban": {"cipher": "98ED"}}
+
+
+class Patch(BaseModel):
+    name: str | None = None
+    city: str | None = None
+    email: str | None = None
+
+
+def test_a_copy_sets_only_the_fields_that_were_set_or_edited(session, client):
+    for kind, shape in (("update", lambda patch: {"patch": patch}), ("patch", lambda patch: patch)):
+        original = client.enqueue(kind, shape(Patch(name="Ada")), retention="1h")
+        assert client.result(original, timeout=LONG_S) == {"name": "Ada"}
+        form = session.form_for_copy(original)
+        edited = shape({"name": "Ada", "city": "Ulm", "email": None})
+        session.post("do", data=form | {"value": json.dumps(edited)})
+        assert client.result(form["id"], timeout=LONG_S) == {"name": "Ada", "city": "Ulm"}
 
 
 def test_a_copy_stays_in_the_queue_where_its_key_is_paused(session, client, inspector):

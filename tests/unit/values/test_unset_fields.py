@@ -13,6 +13,7 @@ from chronosd import Chain, DuplicateTask, Group, Kind, Task, current_task, hand
 from chronosd.client.draft import Drafter
 from chronosd.testing import RecordingClient
 from chronosd.values.round_trip import encode_as, reader_of
+from chronosd.values.unset_fields import with_unedited_marks
 from tests.support.apps.application import forget_declarations  # noqa: F401 - a fixture
 
 
@@ -139,8 +140,23 @@ def test_an_unset_field_keeps_its_value():
     assert (arrived, arrived.model_fields_set) == (dog, set())
 
 
+def test_an_edited_copy_keeps_the_marks_of_unchanged_fields_and_items():
+    stored = encode_as(list[Address], [Address(city="Ulm"), Address(floor=2)], "args", 10**6)
+
+    def edited(text):
+        return list(map(set_in, reader_of(list[Address])(with_unedited_marks(stored, text).encode())))
+
+    assert edited('[{"city": "Ulm", "floor": 1}, {"city": null, "floor": 3}]') == [
+        {"city": "Ulm", "floor": 1},
+        {"floor": 3},
+    ]
+    assert edited('[{"city": null, "floor": 2}]') == [{"floor": 2}]
+    assert "0.1000000000000000001" in with_unedited_marks(stored, '[{"floor": 0.1000000000000000001}]')
+
+
 def test_text_that_looks_like_a_mark_is_unchanged():
-    assert set_in(sent(Patch, Patch(name='"email"\t:'))) == {"name": '"email"\t:'}
+    for text in ('"email"\t:', '"email":', "{"):
+        assert list(map(set_in, sent(list[Patch], [Patch(name=text), Patch()]))) == [{"name": text}, {}]
 
 
 def test_other_readers_get_every_field_and_unique_keeps_its_digest(update):
