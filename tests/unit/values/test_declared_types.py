@@ -2,11 +2,12 @@
 
 import json
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from enum import Enum, StrEnum
 from typing import Annotated, Literal, TypedDict
 
 import pytest
-from pydantic import BaseModel, BeforeValidator, PlainSerializer
+from pydantic import BaseModel, BeforeValidator, Field, PlainSerializer
 
 from chronosd import InvalidTask, Kind, Signal, SkipRetry, State, current_task, handler
 from chronosd.handlers.outcome import Rejected, Sleeping, Succeeded, from_result
@@ -20,6 +21,10 @@ class Approved(BaseModel):
 
 class Denied(BaseModel):
     by: str
+
+
+class Named(BaseModel, populate_by_name=True):
+    first_name: str = Field(alias="firstName")
 
 
 class Revoked(Approved):
@@ -132,6 +137,13 @@ def test_an_enum_that_comes_back_equal_is_accepted():
         (dict[str, list[Approved]], {"x": [SECRET]}, {"x": [{"by": "a"}]}),
         (Account, Account(iban="DE1"), {"iban": {"reversed": "1ED"}}),
         (Encrypted, "DE1", {"reversed": "1ED"}),
+        (Named, Named(firstName="a"), {"firstName": "a"}),
+        (Named, {"first_name": "a", "password": "x"}, {"first_name": "a"}),
+        (
+            dict[datetime, Approved],
+            {datetime(2027, 1, 1, tzinfo=UTC): SECRET},
+            {"2027-01-01T00:00:00+00:00": {"by": "a"}},
+        ),
     ],
 )
 def test_a_status_shows_only_declared_fields_and_decrypts_nothing(declared, value, shown):
