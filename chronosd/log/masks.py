@@ -2,7 +2,7 @@
 
 import json
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from copy import copy
 from typing import Any
@@ -20,12 +20,19 @@ def as_formatted(
 
     A formatter that only arranges the record, as most do, thus leaves the event unchanged.
     """
-    for handler in filter(_has_custom_format, handlers):
+    for handler in filter(_has_custom_format, _with_listeners(handlers)):
         with suppress(Exception):  # the formatter is the application's code
             line = handler.format(copy(record))
             if not all(_shows(line, text) for text in _texts(event, record, line)):
                 return _event_of_line(line) | {"logger": record.name}
     return event
+
+
+def _with_listeners(handlers: Iterable[logging.Handler]) -> Iterator[logging.Handler]:
+    """Adds the handlers behind each ``QueueHandler`` that knows its listener, as after ``dictConfig``."""
+    for handler in handlers:
+        yield handler
+        yield from getattr(getattr(handler, "listener", None), "handlers", ())
 
 
 def _has_custom_format(handler: logging.Handler) -> bool:

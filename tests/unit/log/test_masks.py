@@ -4,6 +4,8 @@ import io
 import json
 import logging
 import re
+from logging.handlers import QueueHandler, QueueListener
+from queue import SimpleQueue
 
 import pytest
 
@@ -98,6 +100,23 @@ def test_only_a_library_finds_the_daemon_s_handler():
     test = compile("logging.getLogger('bank').hasHandlers()", "/venv/site-packages/library.py", "eval")
     logging.getLogger().handlers = bridge.own_handlers()  # without pytest's
     assert (logging.getLogger("bank").hasHandlers(), eval(test)) == (False, True)
+
+
+@pytest.mark.usefixtures("logged")
+def test_a_set_up_that_clears_the_root_logger_removes_the_daemon_s_handler():
+    root = logging.getLogger()
+    root.handlers = bridge.own_handlers()
+    if root.hasHandlers():
+        root.handlers.clear()
+    assert root.handlers == []
+
+
+def test_the_formatter_behind_a_queue_masks_too(logged):
+    behind, queued = logging.StreamHandler(io.StringIO()), QueueHandler(SimpleQueue())
+    behind.setFormatter(Masking())
+    queued.listener = QueueListener(queued.queue, behind)  # as dictConfig sets it
+    logging.getLogger().addHandler(queued)
+    assert logged(None, "card %s", CARD)["event"] == "card **** 4242"
 
 
 def test_a_shortened_line_keeps_its_short_lists_and_dicts(logged):
