@@ -19,6 +19,7 @@ _LIBRARIES = {
     "celery": _Library("celery", "__version__", (5, 7)),
     "django": _Library("Django", "__version__", (6, 0)),  # django-celery-beat excludes 6.1
     "sentry_sdk": _Library("sentry-sdk", "VERSION", (3, 0)),
+    "sqlalchemy": _Library("SQLAlchemy", "__version__", (2, 0)),
 }
 
 

@@ -55,7 +55,9 @@ def _start_as_helper(self: threading.Thread) -> None:
 def _submit_as_helper(
     self: ThreadPoolExecutor, func: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Future[Any]:
-    if type(self).__name__ == "InterpreterPoolExecutor":  # it pickles the function
+    if any(
+        cls.__name__ == "InterpreterPoolExecutor" for cls in type(self).__mro__
+    ):  # it pickles the function
         return _submit(self, func, *args, **kwargs)
     figures = _figures()
 

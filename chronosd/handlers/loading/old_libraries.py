@@ -1,4 +1,4 @@
-"""Refuses an application that uses an old Django, Celery or Sentry."""
+"""Refuses an application that uses an old Django, Celery, Sentry or SQLAlchemy."""
 
 from chronosd import versions
 from chronosd.config.schema import Config
@@ -10,6 +10,6 @@ def check_libraries(config: Config) -> None:
 
     Celery matters only if the daemon runs its tasks: an application may keep Celery's own worker.
     """
-    used = ("django", "sentry_sdk", *(["celery"] if config.adapted else []))
+    used = ("django", "sentry_sdk", "sqlalchemy", *(["celery"] if config.adapted else []))
     if problems := [f"{config.path.name}: {problem}" for problem in versions.problems(*used)]:
         raise ConfigError(problems)

@@ -1,4 +1,4 @@
-"""An application with an old Django, Celery or Sentry gets one error that names the remedy."""
+"""An application with an old Django, Celery, Sentry or SQLAlchemy gets one error that names the remedy."""
 
 import subprocess
 import sys
@@ -14,12 +14,14 @@ OLD = {
     "django": '__version__ = "5.2.9"',
     "celery": '__version__ = "5.6.3"\napp = None',
     "sentry_sdk": 'VERSION = "2.48.0"',
+    "sqlalchemy": '__version__ = "1.4.54"',
 }
 """Modules with nothing but an old version, so that any other use of them fails."""
 ERRORS = {
     "django": "chronosd requires Django 6.0 or later, found 5.2.9; run: pip install 'Django>=6.0'",
     "celery": "chronosd requires celery 5.7 or later, found 5.6.3; run: pip install 'celery>=5.7'",
     "sentry_sdk": "requires sentry-sdk 3.0 or later, found 2.48.0; run: pip install 'sentry-sdk>=3.0'",
+    "sqlalchemy": "requires SQLAlchemy 2.0 or later, found 1.4.54; run: pip install 'SQLAlchemy>=2.0'",
 }
 
 
@@ -38,6 +40,7 @@ def run(directory, library, config, *words):
         ("django", "handlers: [tasks]"),
         ("celery", "celery: celery:app"),
         ("sentry_sdk", "handlers: [tasks]"),
+        ("sqlalchemy", "handlers: [tasks]"),
     ],
 )
 def test_check_refuses_an_old_library_with_one_error(tmp_path, library, config):
