@@ -149,7 +149,7 @@ def test_a_task_enqueued_here_has_exactly_the_keys_and_the_message_of_gos(
 ) -> None:
     expected = decode(fields["msg"].encode())
     state = State(int(fields["state"]))
-    with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
+    with Client(redis_url, namespace=namespace, timeout=LONG_S, declarations=False) as client:
         info = client.enqueue(
             expected.kind,
             decode_args(expected.payload),

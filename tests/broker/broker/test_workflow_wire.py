@@ -27,6 +27,9 @@ def _same(flow: Flow, name: str, *, reordered: str = "") -> None:
         del ours[key]
         names = gos["chronos:queues"]
         names["members"] = sorted({*names["members"], queue_of_key(key)})
+    for value in ours.values():  # the marks of options that a worker applies; Go ignores these two fields
+        if value.get("fields", {}).pop("defaults", None):
+            del value["fields"]["traceparent"]
     if reordered:
         mine, its = (dump[reordered]["fields"] for dump in (ours, gos))
         assert json.loads(mine.pop("msg")) == json.loads(its.pop("msg"))
