@@ -216,7 +216,9 @@ def test_pages_say_what_has_happened_to_the_daemon(page, shop):
 
 def test_the_menu_and_the_footer_fit_a_narrow_screen(tab, shop):
     page = tab(width=320)
-    page.goto(shop.ask("console", user="anna.magdalena.bach@operations.example.com")["link"])
+    page.goto(shop.ask("console", user="W" * 30)["link"])
+    server = page.locator("footer span", has_text="namespace")
+    server.evaluate("span => span.prepend('rediss://primary.production.cache.eucentral1.example.com ')")
     page.locator(".menu summary").click()
     for part in page.locator(".menu > *, footer > :visible").all():
         box = part.bounding_box()
