@@ -126,6 +126,13 @@ def bank(daemon, inspector):
 
 
 @pytest.fixture
+def client(redis_url, namespace):
+    """A client that stores arguments as they are, so that a test can pass encrypted ones."""
+    with Client(redis_url, namespace=namespace, timeout=LONG_S, declarations=False) as client:
+        yield client
+
+
+@pytest.fixture
 def session(bank):
     with Session(bank) as session:
         yield session
