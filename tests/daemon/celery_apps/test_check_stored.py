@@ -21,4 +21,5 @@ def test_a_call_is_checked_as_delay_checks_it_and_a_pickle_is_not_loaded(project
     assert found == {
         problem: {"unfinished task": 1} for problem in ("rejects its arguments", "has no handler")
     }
+    assert "under handlers" not in done.stdout, "that key cannot list a task of Celery"
     assert (done.returncode, report["unchecked"]) == (1, {"celery": 1})

@@ -14,7 +14,7 @@ PRELUDE = """
 from pydantic import BaseModel, ConfigDict, field_validator
 from chronosd import current_task, handler
 """
-SECRET = "s3cr3t"
+SECRET = "classified"
 
 CHANGES = {  # the kind: its stored arguments, its new code, and the problem
     "removed": ({}, "", "has no handler"),
@@ -100,6 +100,8 @@ class Receipt(BaseModel):
 def charge() -> Receipt:
     return Receipt(id=1)
 
+def note() -> {noted}: ...
+
 def finish(task):
     task.{wait}
 
@@ -108,15 +110,16 @@ def fulfil(order: str):
     task = current_task()
     task.step(f"charge:{{order}}", charge)
     task.step("untyped", lambda: 1)
-    task.step("{name}", int)
+    task.step(f"{name} {{order}}", int)
+    task.step("note", note)
     finish(task)
 """
 
 
 @pytest.mark.slow(in_gate=True)
 def test_the_steps_of_a_waiting_task_are_checked_without_running_it(daemon, client, inspector):
-    def code(field="", wait='sleep("pause", "1h")', name="notify"):
-        return PRELUDE + STEPS.format(field=field, wait=wait, name=name)
+    def code(field="", wait='sleep("pause", "1h")', name="notify", noted="None"):
+        return PRELUDE + STEPS.format(field=field, wait=wait, name=name, noted=noted)
 
     one = daemon(handlers=code(), config={"handlers": ["handlers"]}).start()
     task = client.enqueue("fulfil", {"order": SECRET})
@@ -124,19 +127,53 @@ def test_the_steps_of_a_waiting_task_are_checked_without_running_it(daemon, clie
 
     one.write_handlers(code(field="fee: int = 0", name="renamed"))
     report = check(one, code=0)
-    assert [(misfit["is_error"], "'notify'" in misfit["problem"]) for misfit in report["misfits"]] == [
-        (False, True)
+    assert [(misfit["is_error"], misfit["problem"]) for misfit in report["misfits"]] == [
+        (False, "has stored a step that its source does not call")
     ]
     assert report["unchecked"] == {"steps": 1}
 
-    one.write_handlers(code(field="fee: int", wait='wait_for("pause", timeout=None)'))
+    one.write_handlers("import socket" + code(noted="socket.socket"))
+    assert "'note' (pydantic cannot validate a result of type" in by_kind(check(one))["fulfil"]["problem"]
+
+    one.write_handlers(code(field="fee: int", wait='wait_for("pause", timeout=None)', noted="int"))
     problems = [
         "rejects its stored step 'charge:*' (fee: missing)",
+        "rejects its stored step 'note' (the value: int_type)",
         "rejects its stored step 'pause' (a task.sleep is now a task.wait_for)",
     ]
     assert sorted(misfit["problem"] for misfit in check(one)["misfits"]) == problems
     reloaded = one.ask("reload", wait=True)
-    assert [any(problem in line for line in reloaded["warnings"]) for problem in problems] == [True, True]
+    assert [any(problem in line for line in reloaded["warnings"]) for problem in problems] == [True] * 3
+
+
+LAZY = """
+from chronosd import current_task, handler
+lazy from billing import charge
+
+@handler("fulfil")
+def fulfil():
+    current_task().step("charge", charge)
+    current_task().sleep("pause", "1h")
+"""
+
+
+@pytest.mark.python315
+@pytest.mark.slow
+def test_a_reload_checks_a_step_whose_function_is_imported_lazily(daemon, client, inspector):
+    one = daemon(handlers=LAZY, config={"handlers": ["handlers"]})
+    (one.directory / "billing.py").write_text("def charge() -> int: return 1")
+    one.start()
+    task = client.enqueue("fulfil")
+    wait_until(lambda: inspector.find_task(task.id).state is State.RETRY)
+    (one.directory / "billing.py").write_text("def charge() -> list[int]: return [1]")
+    assert "rejects its stored step 'charge'" in "".join(one.ask("reload", wait=True)["warnings"])
+
+
+def test_a_reload_checks_an_application_that_removes_poll_as_eventlet_does(daemon, client):
+    one = daemon(handlers=NEW_CODE, config=CONFIG).start()
+    client.enqueue("removed", delay="1h")
+    one.write_handlers("import select; vars(select).pop('poll', None)" + NEW_CODE)
+    assert "kind 'removed' has no handler" in one.run_command("reload").stderr
 
 
 @pytest.mark.slow(in_gate=True)
@@ -188,7 +225,7 @@ def test_the_primary_is_found_through_sentinel(daemon, tmp_path_factory, namespa
 @pytest.mark.slow(in_gate=True)
 def test_the_tasks_of_django_are_bound_to_their_functions(daemon):
     one = daemon(config={"django": "mysite.settings", "handlers": {}})
-    tasks = "from django.tasks import task\n@task\ndef kept(a): ...\n@task\ndef changed({}): ..."
+    tasks = "from django.tasks import task\n@task\ndef kept(a: Unimported): ...\n@task\ndef changed({}): ..."
     write_project(one.directory, {"tasks.py": tasks.format("a")})
     run_in_project(one, "from shop.tasks import *; found = [kept.enqueue(1).id, changed.enqueue(1).id]")
     (one.directory / "shop/tasks.py").write_text(tasks.format("a, b"))
