@@ -6,6 +6,7 @@ import re
 import signal
 import subprocess
 import sys
+from itertools import count
 
 import pytest
 
@@ -14,7 +15,7 @@ from tests.support.apps.profiled import COMPUTES, SECRET, SETUPS, WAITS, start_j
 from tests.support.waiting import LONG_S, wait_until
 
 SOURCE = """
-import asyncio, gc, json, os, sys, time, tracemalloc
+import asyncio, ctypes, gc, json, os, sys, time, tracemalloc
 
 async def blocker(task):
     while True:
@@ -41,6 +42,11 @@ def until_traced(task):
         time.sleep(0.01)
     return os.waitpid(pid, 0)[1]
 
+def slow_in_c(task):
+    if tracemalloc.is_tracing():  # like a large json.loads, during which the profiler cannot stop
+        ctypes.PyDLL(None).sleep(600)
+    return tracemalloc.is_tracing()
+
 KEPT = []
 
 def grow(task):
@@ -61,7 +67,7 @@ def work(secret):
 @pytest.fixture
 def start(daemon):
     def start(**keys):
-        kinds = ("blocker", "sleeper", "settings", "until_traced", "grow")
+        kinds = ("blocker", "sleeper", "settings", "until_traced", "slow_in_c", "grow")
         return daemon(
             handlers=SOURCE, config={"handlers": {k: f"handlers:{k}" for k in kinds}, **keys}
         ).start()
@@ -106,8 +112,11 @@ def test_a_leak_is_shown_with_its_kind_and_line(daemon, setup):
     start_job(one := daemon(), setup, LEAKING)
     wait_until((one.directory / "truth").exists)
 
+    lengths = count(2, 4)  # on a crowded host, a short profile has too few snapshots
+
     def growing():
-        return [line for line in profile(one, "--memory", "--seconds=2") if "growing" in line["states"]]
+        lines = profile(one, "--memory", f"--seconds={next(lengths)}")
+        return [line for line in lines if "growing" in line["states"]]
 
     line = wait_until(growing)[0]
     assert line["kind"] == ("shop.tasks.job" if setup == "django" else "job")
@@ -139,8 +148,8 @@ def test_a_profile_survives_a_kill_and_a_reload_and_ends_at_ctrl_c(start, client
     one = start()
     client.enqueue("sleeper")
 
-    def wait_sampled(count):
-        wait_until(lambda: len([*one.directory.glob("sampled-*")]) == count)
+    def wait_sampled(workers):
+        wait_until(lambda: len([*one.directory.glob("sampled-*")]) == workers)
 
     words = [sys.executable, "-m", "chronosd", "profile", "--seconds=300"]
     with subprocess.Popen(
@@ -178,6 +187,18 @@ def test_tracing_memory_ends_before_a_timeout_and_leaves_no_setting_changed(star
     assert not queue.ids(State.ARCHIVED)
     wait_until(lambda: "it has no kind 'typo'" in one.run_command("profile", "typo", "--memory").stderr)
     assert [one.ask("profile", seconds=bad)["code"] for bad in (0, 301, "1", None)] == [2] * 4
+
+
+def test_a_task_that_tracing_slows_down_inside_one_call_keeps_its_last_attempt(start, client):
+    one = start(kill_grace="1s")
+    words = [sys.executable, "-m", "chronosd", "profile", "--memory", "--seconds=300"]
+    with subprocess.Popen(words, cwd=one.directory, env=one.environment) as command:
+        try:
+            wait_until(lambda: call(client, "settings")[2])
+            task = client.enqueue("slow_in_c", timeout="5s", max_retry=0, retention="1h")
+            assert client.result(task, timeout=LONG_S) is False
+        finally:
+            command.kill()
 
 
 @pytest.mark.slow

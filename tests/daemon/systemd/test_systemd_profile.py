@@ -1,6 +1,7 @@
 """`profile` and `stacks` work in the unit's sandbox, for the service's own user."""
 
 import json
+from itertools import count
 
 import pytest
 
@@ -41,6 +42,8 @@ def test_an_ordinary_user_finds_the_line_that_waits_leaks_or_holds_the_gil(servi
 
     client.enqueue("leak")
     wait_until(lambda: ("time.sleep(0.05)", "waiting") in states())
-    wait_until(lambda: ("KEPT.append(bytes(50_000))", "growing") in states("--memory"))
+    lengths = count(2, 4)  # on a crowded host, a short profile has too few snapshots
+    leak = "KEPT.append(bytes(50_000))", "growing"
+    wait_until(lambda: leak in states("--memory", f"--seconds={next(lengths)}"))
     task = client.enqueue("hold_gil")
     wait_until(lambda: "PyDLL(None).sleep(600)" in run("stacks", task.id))
