@@ -23,3 +23,13 @@ def test_a_call_is_checked_as_delay_checks_it_and_a_pickle_is_not_loaded(project
     }
     assert "under handlers" not in done.stdout, "that key cannot list a task of Celery"
     assert (done.returncode, report["unchecked"]) == (1, {"celery": 1})
+
+
+@pytest.mark.slow
+def test_a_reload_checks_an_application_that_gevent_has_patched(project):
+    daemon = project(workers=1, worker_pool="gevent").start()
+    daemon.script("""
+        app.send_task("removed", countdown=3600)
+        found = None
+    """)
+    assert "kind 'removed' has no handler" in daemon.run_command("reload").stderr

@@ -187,6 +187,14 @@ def test_a_validator_that_hangs_or_crashes_cannot_fail_a_reload(daemon, client, 
     assert "could not be checked; run chronosd check --stored" in done.stderr
 
 
+def test_a_dead_letter_gets_only_a_warning(daemon, client, inspector):
+    one = daemon(handlers=NEW_CODE, config=CONFIG).start()
+    task = client.enqueue("narrowed", {"a": SECRET})
+    wait_until(lambda: inspector.find_task(task.id).state is State.ARCHIVED)
+    misfit = by_kind(check(one, code=0))["narrowed"]
+    assert (misfit["is_error"], misfit["counts"]) == (False, {"dead letter": 1})
+
+
 def test_a_server_without_queues_does_not_pass(daemon):
     done = daemon(handlers=NEW_CODE, config=CONFIG).run_command("check", "--stored")
     assert done.returncode == 1
@@ -197,11 +205,12 @@ def test_a_user_who_may_only_read_checks_all_pages(daemon, fresh_server, namespa
     with Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client:
         client.enqueue("removed")
         client.enqueue_many([("new_default", {"a": 1})] * 1200)
+        client.enqueue_many([("new_default", {"a": 1}, {"delay": "1h"})] * 1200)
     with Redis.from_url(fresh_server.url) as redis:
         redis.execute_command("ACL", "SETUSER", "reader", "on", ">pw", "~*", "+@read", "+@connection")
     url = fresh_server.url.replace("://", "://reader:pw@")
     report = check(daemon(handlers=NEW_CODE, config=CONFIG), "--redis", url)
-    assert (report["read"], list(by_kind(report))) == (1201, ["removed"])
+    assert (report["read"], list(by_kind(report))) == (2401, ["removed"])
 
 
 def test_a_cluster_is_read_on_all_its_nodes(daemon, cluster, namespace):
