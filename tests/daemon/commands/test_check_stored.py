@@ -187,6 +187,14 @@ def test_a_validator_that_hangs_or_crashes_cannot_fail_a_reload(daemon, client, 
     assert "could not be checked; run chronosd check --stored" in done.stderr
 
 
+def test_ctrl_c_prints_no_traceback(daemon, client):
+    ctrl_c = "os.kill(os.getppid(), signal.SIGINT); signal.raise_signal(signal.SIGINT); str"
+    one = daemon(handlers="import os, signal" + NEW_CODE.replace("raise ValueError", ctrl_c), config=CONFIG)
+    client.enqueue("validated", {"order": {"id": "a"}})
+    done = one.run_command("check", "--stored")
+    assert (done.returncode, "Traceback" in done.stderr) == (130, False)
+
+
 def test_a_dead_letter_gets_only_a_warning(daemon, client, inspector):
     one = daemon(handlers=NEW_CODE, config=CONFIG).start()
     task = client.enqueue("narrowed", {"a": SECRET})
