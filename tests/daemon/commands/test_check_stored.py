@@ -187,9 +187,21 @@ def test_a_validator_that_hangs_or_crashes_cannot_fail_a_reload(daemon, client, 
     assert "could not be checked; run chronosd check --stored" in done.stderr
 
 
+CTRL_C = """
+import functools, os, signal
+
+@functools.cache  # the validator runs twice, but a user presses the keys once
+def interrupt_parent():
+    os.kill(os.getppid(), signal.SIGINT)
+
+def ctrl_c(text):
+    interrupt_parent()
+    signal.raise_signal(signal.SIGINT)
+"""
+
+
 def test_ctrl_c_prints_no_traceback(daemon, client):
-    ctrl_c = "os.kill(os.getppid(), signal.SIGINT); signal.raise_signal(signal.SIGINT); str"
-    one = daemon(handlers="import os, signal" + NEW_CODE.replace("raise ValueError", ctrl_c), config=CONFIG)
+    one = daemon(handlers=CTRL_C + NEW_CODE.replace("raise ValueError", "ctrl_c"), config=CONFIG)
     client.enqueue("validated", {"order": {"id": "a"}})
     done = one.run_command("check", "--stored")
     assert (done.returncode, "Traceback" in done.stderr) == (130, False)
