@@ -2,6 +2,7 @@
 
 import pytest
 
+from chronosd.broker.admin.kinds import Publication, PublishedKind
 from tests.support.interfaces.operator import button, operator_at
 from tests.support.queues.ended import add, record
 from tests.support.queues.ends import archive
@@ -28,3 +29,10 @@ def test_a_bulk_button_has_the_stored_kind_and_is_hidden_while_a_date_is_ignored
     path = "/queues/q?state=archived&kind=mail:SEND"
     assert ("kind", "Mail:Send") in button(operator.get(path), "delete-all")
     assert "delete-all" not in operator.get(f"{path}&since=today").text
+
+
+def test_a_stored_kind_is_not_replaced_by_a_declared_kind_in_another_case(operator, bench):
+    bench.run(Publication(bench.namespace, ["q"], {"mail:send": PublishedKind()}).store())
+    assert ("kind", "Mail:Send") in button(
+        operator.get("/queues/q?state=archived&kind=Mail:Send"), "delete-all"
+    )
