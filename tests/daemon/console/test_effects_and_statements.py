@@ -112,9 +112,9 @@ def test_actions_have_the_expected_effects(page, shop, client, inspector):
         "47119e0a-5b1c": "API error\nupstream timeout",
         "third": "no order 4711",
     }
-    for task_id, error in errors.items():
-        client.enqueue("call", {"error": error}, queue="errors", task_id=task_id)
-    wait_until(lambda: inspector.queue_stats("errors").archived == 3)
+    for task_id, error in errors.items():  # one by one, because the page lists them as they have failed
+        task = client.enqueue("call", {"error": error}, queue="errors", task_id=task_id)
+        wait_until(lambda task=task: inspector.find_task(task.id).state is State.ARCHIVED)
     visit(page, "queues/errors?state=archived&text=4711")
     press(page, "Delete all…")
     press(page, "Delete 1 dead letter")
