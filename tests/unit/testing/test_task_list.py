@@ -2,8 +2,8 @@
 
 import pytest
 
-from chronosd import DuplicateTask
-from chronosd.testing import RecordingClient
+from chronosd import DuplicateTask, handler
+from chronosd.testing import RecordingClient, task_list
 
 
 class CountedList(list):
@@ -26,6 +26,20 @@ def test_unique_calls_do_not_read_the_whole_list():
         with pytest.raises(DuplicateTask):
             client.enqueue("sync", number, unique="1h")
     assert (len(tasks), tasks.reads) == (200, 0)
+
+
+@handler("task list:refresh", unique="1h")
+def refresh(): ...
+
+
+def test_a_repeated_unique_call_does_not_read_every_earlier_holder(monkeypatch):
+    asked, is_unfinished = [], task_list.is_unfinished
+    monkeypatch.setattr(task_list, "is_unfinished", lambda task: asked.append(task) or is_unfinished(task))
+    client = RecordingClient(inline=True)
+    for _ in range(100):
+        client.enqueue(refresh.bind())
+    assert len(client.enqueued) == 100
+    assert len(asked) < 500
 
 
 def test_a_task_holds_its_lock_only_while_it_is_listed():
