@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from math import inf
-from typing import TYPE_CHECKING
+from typing import Any, TypedDict, Unpack
 
 from chronosd.broker.admin import actions
 from chronosd.broker.admin.action_log import Action
@@ -17,8 +17,23 @@ from chronosd.inspector.reading import Reading
 from chronosd.inspector.search import Matching, Snapshot
 from chronosd.task import State, state_named
 
-if TYPE_CHECKING:
-    pass
+
+class Filters(TypedDict, total=False):
+    """The filters that all bulk actions take: see `ManyTasks.run_all`."""
+
+    kind: str | None
+    key: Key | None
+    error: str | None
+    reason: str | None
+    text: str | None
+    since: float | None
+    until: float | None
+
+
+def _matching(filters: Filters, **others: Any) -> Matching:
+    if unknown := filters.keys() - Filters.__optional_keys__:  # an ignored filter would select every task
+        raise TypeError(f"unexpected keyword argument {min(unknown)!r}")
+    return Matching(**filters, **others)
 
 
 class ManyTasks(Reading):
@@ -80,18 +95,12 @@ class ManyTasks(Reading):
         queue: str,
         states: Iterable[State | str] = WAITING,
         *,
-        kind: str | None = None,
-        key: Key | None = None,
-        error: str | None = None,
-        reason: str | None = None,
-        text: str | None = None,
-        since: float | None = None,
-        until: float | None = None,
         sleeping: bool | None = False,
         most_ids: float = inf,
         within_s: float = inf,
         workflows: bool = False,
         rerun: bool = False,
+        **filters: Unpack[Filters],
     ) -> Count:
         """Counts the tasks of a queue that `purge` would delete with the same states and filters.
 
@@ -109,16 +118,7 @@ class ManyTasks(Reading):
         Raises ValueError for the state ``active``.
         """
         keys, chosen = self._namespace.queue(queue), not_active(states)
-        matching = Matching(
-            kind=kind,
-            error=error,
-            since=since,
-            reason=reason,
-            until=until,
-            text=text,
-            sleeping=sleeping,
-            key=key,
-        )
+        matching = _matching(filters, sleeping=sleeping)
         steps = bulk.count(
             keys, chosen, matching, most_ids=most_ids, within_s=within_s, workflows=workflows, rerun=rerun
         )
@@ -129,31 +129,18 @@ class ManyTasks(Reading):
         queue: str,
         *,
         state: State | str = State.ARCHIVED,
-        kind: str | None = None,
-        key: Key | None = None,
-        error: str | None = None,
-        reason: str | None = None,
-        text: str | None = None,
-        since: float | None = None,
-        until: float | None = None,
         among: Snapshot | None = None,
         limit: int | None = None,
         rate: float | None = None,
         dry_run: bool = False,
         on_page: Callable[[Page], None] = lambda page: None,
         include_decisions: bool = False,
+        **filters: Unpack[Filters],
     ) -> Moves:
         """Runs the dead letters of a queue again, oldest first, except those archived after the call began.
 
         Args:
             state: with ``retry``, run the tasks that wait for a retry now instead, except waiting tasks.
-            kind: only tasks of this kind.
-            key: only tasks with this key.
-            error: only tasks whose error contains this text, ignoring case.
-            reason: only tasks that have failed for this reason, by its name: see `read_reasons`.
-            text: only tasks with this id, or whose kind, key, arguments or error contain it, ignoring case.
-            since: only tasks archived at this unix time or later; ``state`` must be ``archived``.
-            until: only tasks archived at this unix time or earlier; ``state`` must be ``archived``.
             among: only tasks that `count_tasks` has counted.
             limit: most tasks to run.
             rate: tasks per second; default: no limit.
@@ -161,13 +148,19 @@ class ManyTasks(Reading):
             on_page: called with each page of up to 200 tasks; with a rate also with empty ones.
             include_decisions: also run the dead letters that have a `ListedTask.decision`, such as
                 cancelled and expired tasks. Otherwise ``Moves.left_out`` counts them.
+            **filters: only tasks that meet all of these conditions:
+
+                - ``kind``, ``key``: they have this kind or key.
+                - ``error``: their error contains this text, ignoring case.
+                - ``reason``: they have failed for this reason, by its name: see `read_reasons`.
+                - ``text``: it is their id, or their kind, key, arguments or error contain it, ignoring case.
+                - ``since``, ``until``: they were archived in this period, in unix time and including both
+                  ends. The only state must be ``archived``.
 
         Raises InvalidTask for an empty filter.
         """
         keys = self._namespace.queue(queue)
-        matching = Matching(
-            kind=kind, error=error, since=since, reason=reason, until=until, text=text, among=among, key=key
-        )
+        matching = _matching(filters, among=among)
         pages = bulk.run_all(
             self._runner,
             keys,
@@ -186,52 +179,29 @@ class ManyTasks(Reading):
         queue: str,
         states: Iterable[State | str] = WAITING,
         *,
-        kind: str | None = None,
-        key: Key | None = None,
-        error: str | None = None,
-        reason: str | None = None,
-        text: str | None = None,
-        since: float | None = None,
-        until: float | None = None,
         sleeping: bool | None = False,
         adapted: bool | None = None,
         revoke: bool = False,
         among: Snapshot | None = None,
         on_page: Callable[[Page], None] = lambda page: None,
+        **filters: Unpack[Filters],
     ) -> Moves:
         """Deletes a queue's tasks and their unique locks, except tasks enqueued after the call began.
 
         Args:
             states: only tasks in these states; default: pending, scheduled and retry.
-            kind: only tasks of this kind.
-            key: only tasks with this key.
-            error: only tasks whose error contains this text, ignoring case.
-            reason: only tasks that have failed for this reason, by its name: see `read_reasons`.
-            text: as for `run_all`; it also matches what a task waits for.
-            since: only tasks archived at this unix time or later; ``states`` must be ``["archived"]``.
-            until: only tasks archived at this unix time or earlier; ``states`` must be ``["archived"]``.
             sleeping: by default, unfinished tasks that are under way are kept: waiting tasks, their children,
                 and tasks with stored steps. None deletes them too, and True deletes only waiting tasks.
             adapted: only Celery's messages (True), or only other tasks (False).
             revoke: tell Celery that its deleted tasks were revoked, as `delete_task` does.
             among: only tasks that `count_tasks` has counted.
             on_page: called with each page of up to 200 tasks.
+            **filters: as for `run_all`. ``text`` also matches what a task waits for.
 
         Raises InvalidTask for an empty filter, and ValueError for the state ``active``.
         """
         keys, chosen = self._namespace.queue(queue), not_active(states)
-        matching = Matching(
-            kind=kind,
-            error=error,
-            since=since,
-            reason=reason,
-            until=until,
-            text=text,
-            sleeping=sleeping,
-            among=among,
-            key=key,
-            adapted=adapted,
-        )
+        matching = _matching(filters, sleeping=sleeping, among=among, adapted=adapted)
         pages = bulk.purge(self._runner, keys, chosen, matching, self._then, revoke=revoke)
         done = Moves(states={state.label: 0 for state in chosen})
         return bulk.finish(

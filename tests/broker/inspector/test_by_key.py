@@ -109,3 +109,9 @@ def test_pausing_a_kind_or_a_key_that_no_task_has_gets_a_warning(
     assert warning("both") == ""
     assert warning("acme") == "warning: no pending or active task in queue 'mail' has the key 'acme'\n"
     assert warning("BOHT").endswith("has the key 'BOHT' (did you mean 'both'?)\n")
+
+
+@pytest.mark.parametrize("name", ["kye", "adapted"])
+def test_a_bulk_action_rejects_a_filter_that_it_does_not_have(inspector: Inspector, name: str) -> None:
+    with pytest.raises(TypeError, match=f"unexpected keyword argument '{name}'"):
+        inspector.run_all("mail", **{name: True})
