@@ -455,3 +455,10 @@ def test_init_writes_the_key_for_gevent(deploy):
     shop.config_path.unlink()
     assert shop.run_command("init", "--celery", "celery -A shop worker -P gevent -c 50").returncode == 0
     assert yaml.safe_load(shop.config_path.read_text())["worker_pool"] == "gevent"
+
+
+def test_the_command_enqueue_loads_the_application_without_a_warning_of_gevent(deploy):
+    shop = deploy("print('loaded')\n", handlers=["shop"])
+    words = [sys.executable, "-m", "chronosd", "enqueue", "shop.with_steps"]
+    ended = subprocess.run(words, cwd=shop.directory, env=shop.environment, capture_output=True, text=True)
+    assert (ended.returncode, ended.stderr) == (0, "loaded\n")
