@@ -5,6 +5,11 @@ the remedy and chronosd get the same settings, which are the defaults except for
 deployment has its own server, and each of its workers runs one task at a time. The deployments of a scenario
 run at the same time, because they mostly wait.
 
+To provoke the first two problems quickly, Celery's visibility timeout and chronosd's lease are shortened, and
+both look for expired tasks every second. By default, Celery does so every 100 s and chronosd every 15 s, so
+chronosd's time after a killed host varies between about 30 s and 45 s. The relay of `silent-connection` drops
+the data of existing connections, but its host still acknowledges packets, so TCP does not notice the fault.
+
 The output has observed values and no verdicts. It needs Celery 5.7 and RedBeat in this environment.
 """
 
