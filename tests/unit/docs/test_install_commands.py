@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.daemons.daemon import ROOT
-from tests.support.manual.documents import blocks
 from tests.support.waiting import LONG_S
 
 FOLDERS = ["chronosd", "handlers_example", "config", "systemd", ".ci", ".github", ".site"]
@@ -49,9 +48,10 @@ def test_one_step_of_the_release_switches_every_command(tmp_path):
     shutil.copytree(ROOT / "chronosd/docs", tmp_path / "chronosd/docs")
     shutil.copy(ROOT / "README.md", tmp_path)
     before = commands(tmp_path, FROM_CHECKOUT) + commands(tmp_path, BY_NAME)
-    (switch,) = (block for block in blocks("contributing", "sh") if "not on PyPI" in block)
+    blocks = re.findall(r"```sh\n(.*?)```", (ROOT / ".github/RELEASING.md").read_text(), re.DOTALL)
+    (switch,) = (block for block in blocks if "not on PyPI" in block)
     subprocess.run(["sh", "-ec", switch], cwd=tmp_path, check=True, timeout=LONG_S)
     assert is_published(tmp_path)
     assert commands(tmp_path, FROM_CHECKOUT) == []
     assert len(commands(tmp_path, BY_NAME)) == len(before) > 0
-    assert {name for name, _ in commands(tmp_path, re.compile("/opt/src"))} == {"contributing.md"}
+    assert commands(tmp_path, re.compile("/opt/src")) == []
