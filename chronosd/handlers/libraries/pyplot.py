@@ -72,6 +72,6 @@ def _submit_as_helper(
     return _submit(self, call)
 
 
-Gcf.figs = _CurrentFigures()  # type: ignore[assignment]
+Gcf.figs = _CurrentFigures()
 threading.Thread.start = _start_as_helper  # type: ignore[method-assign]
 ThreadPoolExecutor.submit = _submit_as_helper  # type: ignore[method-assign, assignment]

@@ -48,21 +48,27 @@ def test_one_thread_runs_quick_jobs_in_a_row():
 
 def test_blocking_jobs_do_not_wake_their_threads_one_after_another(monkeypatch):
     """Beside a handler that computes, each link of such a chain would wait for the GIL."""
-    wakers = []
+    wakers, are_submitted = [], threading.Event()
+
+    class Batch(list):
+        def __iter__(self):
+            yield from super().__iter__()
+            are_submitted.set()
 
     class Wakeups(SimpleQueue):
         def put(self, item):
             wakers.append(threading.current_thread())
             super().put(item)
 
+        def get(self):
+            are_submitted.wait(LONG_S)  # so that the first thread finds all jobs waiting
+            return super().get()
+
     def most_wakeups_by_one_thread():
         wakers.clear()
-        run_jobs(meeting(), meeting())
-        return max(
-            Counter(waker for waker in wakers if waker is not threading.current_thread()).values(), default=0
-        )
+        are_submitted.clear()
+        run_jobs(Batch(meeting()))
+        return max(Counter(waker for waker in wakers if waker is not threading.current_thread()).values())
 
     monkeypatch.setattr("chronosd.worker.execution.threads.SimpleQueue", Wakeups)
-    assert max(most_wakeups_by_one_thread() for _ in range(20)) > 2, (
-        "more than one in each of the two batches"
-    )
+    assert max(most_wakeups_by_one_thread() for _ in range(20)) > 1
