@@ -224,7 +224,8 @@ def open_view(tab: Tab, shop: Daemon, view: View) -> Page:
 
 def test_every_page_has_a_view() -> None:
     pages = {name for name, source in TEMPLATES.items() if "{% extends" in source}
-    assert {view.template for view in VIEWS.values()} | {"refused.html"} == pages  # that has its own test
+    with_own_tests = {"refused.html", "profile.html"}
+    assert {view.template for view in VIEWS.values()} | with_own_tests == pages
 
 
 @pytest.mark.parametrize("name", view_names(slow=SLOW_VIEWS))
