@@ -91,7 +91,7 @@ stop --wait
 
 WITHOUT_REDIS = {"init", "completion", "help", "files", "demo", "bench"}
 """The last two have a server of their own."""
-WITHOUT_REDIS |= {"console add-user", "console remove-user", "console users", "outbox ddl"}
+WITHOUT_REDIS |= {"console add-user", "console remove-user", "console users", "outbox ddl", "profile"}
 
 
 @pytest.fixture
