@@ -138,15 +138,15 @@ def test_the_links_of_a_search_lead_through_all_queues_and_states(
     for name in ("a", "b"):
         bench = bencher(name)
         bench.redis.sadd(bench.namespace.queues, name)
-        put_in(bench, State.ARCHIVED, f"{name}-needle-0")
-        bench.add(f"{name}-needle-1", *(f"hay{i}" for i in range(60)), f"{name}-needle-2")
+        put_in(bench, State.ARCHIVED, f"needle-{name}0")
+        bench.add(f"needle-{name}1", *(f"hay{i}" for i in range(60)), f"needle-{name}2")
     pages, link = [], "?q=needle"
     while link:
         pages.append(page(bench_url, namespace, f"/find{link}"))
         following = re.search(r'href="([^"]+)" rel="next" data-continue', pages[-1])
         link = following and html.unescape(following[1])
     assert re.findall(r'href="./tasks/./(\S+)"', "".join(pages)) == [
-        *("a-needle-0", "b-needle-0", "a-needle-2", "a-needle-1", "b-needle-2", "b-needle-1")
+        *("needle-a0", "needle-b0", "needle-a2", "needle-a1", "needle-b2", "needle-b1")
     ]
     assert "1 task with “needle” so far" in pages[0]
     assert "of 1 of 126 tasks" in pages[0]
