@@ -134,10 +134,6 @@ def test_the_escapes_of_teams_leave_room_for_the_footer(any_service):
 @pytest.mark.integration
 @pytest.mark.parametrize("url", INCIDENT_KEYS)
 def test_each_problem_and_test_opens_one_incident_and_an_end_sends_nothing(any_service, url):
-    import apprise
-
-    if apprise.__version__.startswith("2.2.") and url.startswith(("amonit", "opsimate", "teampager")):
-        pytest.skip("the oldest supported Apprise lacks this service")
     any_service.answer = b'{"requestId": "1"}'
     config = config_with(url)
     first, second = (compose(config, [Entry(Alert("behind", queue), 0, "New")]) for queue in ("a", "b"))
