@@ -1,7 +1,7 @@
 -- Purpose  Acknowledges and deletes tasks that leave nothing behind: successes without retention, and discarded tasks.
 -- KEYS     1 stream (stream)
 -- ARGV     1 group  2 task key prefix  3 '1' if fetch delivered the tasks (see owns.lua), else ''
---          then per task: entry, id, unique lock key ('' = none)
+--          4 entries  5 task ids  6 unique lock keys ('' = none): JSON arrays, with one string per task
 -- Returns  the lost entries, which were no longer pending; their tasks are unchanged
 -- Note     The hash is deleted only if this run owns it, because chronos-go overwrites an id that is in use.
 --          Entries that their task's hash confirms, which is nearly all, are acknowledged in one command. It returns
@@ -14,11 +14,11 @@
 --#include states
 --#include unlock
 local stream, group, prefix, fetched = KEYS[1], ARGV[1], ARGV[2], ARGV[3] == '1'
-local argv, own, keys, locked = ARGV, {}, {}, {} -- locals, because a global is looked up on each use
-local n, lost, with_steps = 0, {}, {}
+local entries, ids, locks = cjson.decode(ARGV[4]), cjson.decode(ARGV[5]), cjson.decode(ARGV[6])
+local n, own, keys, locked, with_steps, lost = 0, {}, {}, {}, {}, {}
 
-for i = 4, #argv, 3 do
-  local entry, id, lock = argv[i], argv[i + 1], argv[i + 2]
+for i = 1, #entries do
+  local entry, id, lock = entries[i], ids[i], locks[i]
   local key = prefix .. id
   local task = fetched and redis.pcall('HMGET', key, 'sid', 'state', 'steps') -- not msg, which may be long
   if task and task[1] == entry and task[2] == ACTIVE then
@@ -51,7 +51,7 @@ if acked < n or next(locked) or next(with_steps) then
     else
       ended[#ended + 1] = keys[i]
       if with_steps[i] then orphan_children(keys[i]) end
-      if locked[i] then unlock(argv[locked[i] + 2], argv[locked[i] + 1], prefix) end
+      if locked[i] then unlock(locks[locked[i]], ids[locked[i]], prefix) end
     end
   end
 end

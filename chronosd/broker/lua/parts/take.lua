@@ -6,7 +6,7 @@
 --#include trace
 --#include forget_steps
 --#include pointer
-local COLUMNS = 4 -- values per row
+local COLUMNS = 5 -- values per row
 local expired, taken_ms = 0, nil -- the number of rows with expired tasks; the clock, read on first use
 
 local function drop(entry, id)
@@ -77,7 +77,7 @@ local function take_task(entry, id)
   local key = prefix .. id
   local task = redis.pcall(
     'HMGET', key, 'msg', 'state', 'crashes', 'unknown_since', 'sid', 'free_starts', 'traceparent', 'steps', 'key',
-    'expires_at', 'debounce', 'awaits', 'returned', 'timeout_ms'
+    'expires_at', 'debounce', 'awaits', 'returned', 'timeout_ms', 'tracestate', 'headers', 'defaults'
   )
   local msg, details, expiry = task[1], task[9], 0
   if not msg then
@@ -94,10 +94,10 @@ local function take_task(entry, id)
   end
   -- An old event must not end a later sleep.
   if task[12] then redis.call('HDEL', key, 'awaits', 'awaits_any', 'awaits_left') end
-  if task[3] or task[4] or task[6] or task[7] or task[10] or task[13] or task[14] then
+  if task[3] or task[4] or task[6] or task[10] or task[13] or task[14] then
     if task[10] then expiry = expiry_of(task[10]) end
-    details = { task[9], '', expiry, task[3], task[4], task[6], task[7] and trace_of(key) or false, task[13], task[14] }
-    if task[3] and redis.call('HGET', key, 'overran') == task[3] then details[10] = 1 end
+    details = { task[9], '', expiry, task[3], task[4], task[6], task[13], task[14] }
+    if task[3] and redis.call('HGET', key, 'overran') == task[3] then details[9] = 1 end
   end
   if task[8] and (task[5] or keeps_steps_after_go(key, msg, entry)) then
     msg = with_steps(key, msg)
@@ -106,7 +106,8 @@ local function take_task(entry, id)
   else
     msg = #msg
   end
-  rows[n + 1], rows[n + 2], rows[n + 3], rows[n + 4] = entry, id, msg, details
+  local trace = task[7] and trace_text(task[7], task[15], task[16], task[17])
+  rows[n + 1], rows[n + 2], rows[n + 3], rows[n + 4], rows[n + 5] = entry, id, msg, trace, details
   n = n + COLUMNS
   if expiry ~= 1 then return true end
   expired = expired + 1
@@ -119,7 +120,7 @@ local function take(entry, fields)
     if fields[f] == 'task_id' then id = fields[f + 1] end
   end
   if id ~= '' then return take_task(entry, id) end
-  rows[n + 1], rows[n + 2], rows[n + 4] = entry, false, false
+  rows[n + 1], rows[n + 2], rows[n + 4], rows[n + 5] = entry, false, false, false
   rows[n + 3] = string.sub(table.concat(fields, ' '), 1, 65536)
   n = n + COLUMNS
 end
