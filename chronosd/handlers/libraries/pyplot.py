@@ -33,7 +33,9 @@ def _figures() -> _Figures:
     task = running_task.get()
     if libraries.runs_one_task:  # every thread works for the same task, which may use the imports' figures
         if task is not None:
-            _latest = _of_attempts.setdefault(task, _of_process.copy())
+            if task not in _of_attempts:
+                _of_attempts[task] = _of_process.copy()
+            _latest = _of_attempts[task]
         return _latest
     if task is not None:
         return _of_attempts.setdefault(task, OrderedDict())
