@@ -42,4 +42,8 @@ CHANGES = (
     Change("read `model_fields_set`, or compare a model's stored JSON as bytes"),
     Change("rerun a completed task with steps by `chronosd task run` in a script"),
     Change("have saved the name of a group of errors, or select tasks by a part of their id"),
+    Change(
+        "enter JSON in a command or the console with a repeated field, `true` for a number,"
+        " or a signal's number that a float would round"
+    ),
 )
