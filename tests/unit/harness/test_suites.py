@@ -13,7 +13,7 @@ PROJECT = {
         [pytest]
         testpaths = tests
         addopts = -p tests.suites -p tests.quick_guard -p tests.gate_report -p tests.cost_report
-            -p no:cacheprovider -q
+            -p tests.parts -p no:cacheprovider -q
         """,
     "tests/unit/test_a.py": """
         import os, pytest
@@ -90,6 +90,19 @@ def test_the_costly_suite_has_its_listed_tests_and_only_those_of_daemons_run_on_
     assert tests == [f"{daemon}::{name}", f"{unit}::test_quick"]
     assert last == f"not run: 3 test files and 2 more tests outside the costly suite; {ADVICE}"
     assert run("--collect-only", "--all", "-m", "costly and not once")[:-2] == [f"{daemon}::{name}"]
+
+
+@pytest.mark.integration
+def test_the_parts_of_a_run_have_each_test_once_and_keep_a_file_together(run):
+    parts = [run("--collect-only", "--all", f"--part={number}/2")[:-2] for number in (1, 2)]
+    assert sorted(parts[0] + parts[1]) == [
+        "tests/broker/worker/test_b.py::test_core",
+        "tests/daemon/chaos/test_c.py::test_other",
+        "tests/unit/test_a.py::test_process",
+        "tests/unit/test_a.py::test_quick",
+    ]
+    assert sorted(sum("test_a.py" in test for test in part) for part in parts) == [0, 2]
+    assert all(parts)
 
 
 SLOW = """
