@@ -85,9 +85,14 @@ def _shifted(word, packed_at, shift_s):
         for unit in (1, 1000, 1_000_000):
             if -_DAY_S < number / unit - packed_at < 400 * _DAY_S:
                 return f"{number + shift_s * unit:f}".encode()
-    word = _START.sub(lambda start: _shifted_start(start[0], packed_at, shift_s), word)
-    word = _WAITING_SINCE.sub(lambda since: _shifted(since[0], packed_at, shift_s), word)
-    return _DEADLINE.sub(lambda deadline: _shifted(deadline[0], packed_at, shift_s), word)
+    # The patterns take seconds for the longest messages, so each is tried only where it can match.
+    if b"s from " in word:
+        word = _START.sub(lambda start: _shifted_start(start[0], packed_at, shift_s), word)
+    if b'"since":' in word:
+        word = _WAITING_SINCE.sub(lambda since: _shifted(since[0], packed_at, shift_s), word)
+    if word.endswith((b"\n", b" ")):
+        word = _DEADLINE.sub(lambda deadline: _shifted(deadline[0], packed_at, shift_s), word)
+    return word
 
 
 def _shifted_start(start, packed_at, shift_s):

@@ -3,7 +3,7 @@
 import atexit
 import ctypes
 import gc
-import importlib
+import importlib.metadata
 import json
 import os
 import runpy
@@ -19,15 +19,19 @@ from chronosd import linux
 
 PRELOADED = (
     "chronosd.broker.connection.redis_py",
+    "chronosd.cli.check",
     "chronosd.cli.commands",
     "chronosd.cli.control",
+    "chronosd.cli.doctor",
     "chronosd.cli.enqueue",
     "chronosd.cli.toolkit.failure",
     "chronosd.cli.main",
     "chronosd.cli.queue",
     "chronosd.cli.run.command",
     "chronosd.cli.task.command",
+    "chronosd.client.waits.waiter",
     "chronosd.inspector.inspector",
+    "chronosd.inspector.operations",
     "chronosd.config.load",
     "chronosd.supervisor.main",
     "chronosd.web",
@@ -124,6 +128,7 @@ def main():
         gc.disable()
         for name in (*PRELOADED, *sys.argv[2:]):
             importlib.import_module(name)
+        importlib.metadata.version("chronosd")  # as the supervisor does; the first call imports `email`
         gc.freeze()  # a collection in a child would write to every object, and so copy its page
         gc.enable()
         setproctitle.getproctitle()  # locates the title, which is impossible once the environment has changed

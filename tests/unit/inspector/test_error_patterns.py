@@ -2,11 +2,13 @@
 
 import random
 from collections import Counter
+from functools import cache
 from itertools import product
 
 import pytest
 
 from chronosd.broker.admin.facts import ListedTask
+from chronosd.inspector.error_patterns import ErrorPattern
 from chronosd.inspector.reasons import Reason, Reasons, causes_of, has_reason
 from chronosd.task import State
 
@@ -142,7 +144,8 @@ def random_letters(rng: random.Random) -> list[ListedTask]:
 
 
 @pytest.mark.parametrize("seed", range(60))
-def test_rows_partition_the_tasks_and_each_name_selects_exactly_its_row(seed: int) -> None:
+def test_rows_partition_the_tasks_and_each_name_selects_exactly_its_row(seed: int, monkeypatch) -> None:
+    monkeypatch.setattr(ErrorPattern, "of", cache(ErrorPattern.of))  # each task is tried with each name
     letters = random_letters(random.Random(seed))
     reasons = reasons_of(letters)
     # a task's archiving time is unique here, and so identifies it
