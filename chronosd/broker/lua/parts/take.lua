@@ -72,41 +72,59 @@ local function keeps_steps_after_go(key, msg, entry)
   return true
 end
 
+-- Most hashes have only the first three to five of these fields.
+local FIELDS = {
+  'msg', 'state', 'enqueued_at', 'traceparent', 'defaults', 'tracestate', 'headers', 'sid', 'steps', 'key', 'debounce',
+  'awaits', 'expires_at', 'crashes', 'unknown_since', 'free_starts', 'returned', 'timeout_ms',
+}
+local may_be_short = true -- until this call meets a hash with other fields, since a queue's tasks tend to be alike
+
+-- Returns the values of FIELDS, or an error. A missing value is false or nil. Asking for a field costs time even if it
+-- is missing, so a hash that has only the first few fields is asked only for those.
+local function read_fields(key)
+  local size = may_be_short and redis.pcall('HLEN', key)
+  if size == 3 or size == 4 or size == 5 then
+    local task = redis.call('HMGET', key, unpack(FIELDS, 1, size))
+    if task[1] and task[2] and task[3] and task[4] ~= false and task[5] ~= false then return task end
+  end
+  may_be_short = false
+  return redis.pcall('HMGET', key, unpack(FIELDS))
+end
+
 -- Adds a row for the task that an entry names, unless the task is gone. Returns true if the task is going to start.
 local function take_task(entry, id)
   local key = prefix .. id
-  local task = redis.pcall(
-    'HMGET', key, 'msg', 'state', 'crashes', 'unknown_since', 'sid', 'free_starts', 'traceparent', 'steps', 'key',
-    'expires_at', 'debounce', 'awaits', 'returned', 'timeout_ms', 'tracestate', 'headers', 'defaults'
-  )
-  local msg, details, expiry = task[1], task[9], 0
+  local task = read_fields(key)
+  local msg, state, _, parent, defaults, trace_state, headers, sid, steps, task_key, debounce, awaits, expires_at,
+    crashes, unknown_since, free_starts, returned, timeout_ms = unpack(task, 1, #FIELDS)
+  local details, expiry = task_key or false, 0
   if not msg then
     drop(entry, id)
     if not task.err then redis.call('DEL', key) end -- a state without a message: left by an interrupted move
     return
   end
-  if task[2] ~= PENDING and elsewhere(id, task[2], task[5], entry) then return drop(entry, id) end
+  if state ~= PENDING and elsewhere(id, state, sid, entry) then return drop(entry, id) end
   redis.call('HSET', key, 'state', ACTIVE, 'sid', entry)
-  if task[11] then
-    drop_pointer(task[11], prefix)
+  if debounce then
+    drop_pointer(debounce, prefix)
     local normal = redis.call('HGET', key, 'normal')
     if normal then drop_pointer(normal, prefix) end
   end
   -- An old event must not end a later sleep.
-  if task[12] then redis.call('HDEL', key, 'awaits', 'awaits_any', 'awaits_left') end
-  if task[3] or task[4] or task[6] or task[10] or task[13] or task[14] then
-    if task[10] then expiry = expiry_of(task[10]) end
-    details = { task[9], '', expiry, task[3], task[4], task[6], task[13], task[14] }
-    if task[3] and redis.call('HGET', key, 'overran') == task[3] then details[9] = 1 end
+  if awaits then redis.call('HDEL', key, 'awaits', 'awaits_any', 'awaits_left') end
+  if expires_at or crashes or unknown_since or free_starts or returned or timeout_ms then
+    if expires_at then expiry = expiry_of(expires_at) end
+    details = { task_key, '', expiry, crashes, unknown_since, free_starts, returned, timeout_ms }
+    if crashes and redis.call('HGET', key, 'overran') == crashes then details[9] = 1 end
   end
-  if task[8] and (task[5] or keeps_steps_after_go(key, msg, entry)) then
+  if steps and (sid or keeps_steps_after_go(key, msg, entry)) then
     msg = with_steps(key, msg)
   elseif #msg <= budget then
     budget = budget - #msg
   else
     msg = #msg
   end
-  local trace = task[7] and trace_text(task[7], task[15], task[16], task[17])
+  local trace = parent and trace_text(parent, trace_state, headers, defaults) or false
   rows[n + 1], rows[n + 2], rows[n + 3], rows[n + 4], rows[n + 5] = entry, id, msg, trace, details
   n = n + COLUMNS
   if expiry ~= 1 then return true end
