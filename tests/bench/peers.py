@@ -34,7 +34,7 @@ from pathlib import Path
 from tests.bench import peer_celery, peer_costs, peer_defaults, peer_workloads
 from tests.bench.peer_setup import CODE, LIMIT_S, OURS, PEERS, command, end, server
 
-_POLL_S = 0.002
+_POLL_S, _LONGEST_POLL_S = 0.002, 0.05
 # workload: the function that measures it, and the peers that take part
 _WORK = {
     name: (partial(module.measure, name), module.RIVALS)
@@ -108,7 +108,9 @@ def rate(worker: subprocess.Popen[bytes], folder: Path, count: int) -> float:
             if time.monotonic() > until or worker.poll() is not None:
                 said = (folder / "log").read_text(errors="replace").strip()[-500:]
                 raise RuntimeError(f"{ran} of {count} tasks were run: {said}")
-            time.sleep(_POLL_S)
+            # A poll takes a core from a queue that uses all of them, so poll often only near the two ends.
+            left_s = (count - ran) * (now - first_at) / (ran - first) if first and ran > first else 0.0
+            time.sleep(min(max(left_s / 4, _POLL_S), _LONGEST_POLL_S))
 
 
 def main() -> int:
