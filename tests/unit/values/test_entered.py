@@ -51,6 +51,24 @@ def test_numbers_keep_their_value_and_decimals_their_digits(hint, text, encoded)
     assert read_as(hint, text)[1].decode() == encoded
 
 
+def test_many_untyped_numbers_that_equal_decimals_take_no_more_readings_than_few():
+    adapter, readings = TypeAdapter(list[tuple[Decimal, float, Any]]), []
+
+    def read(payload):
+        readings.append(payload)
+        return adapter.validate_json(payload)
+
+    rows = read_typed(f"[{', '.join(['[0.10, 0.10, 0.10]'] * 50)}]", read)
+    assert {repr(row) for row in rows} == {"(Decimal('0.10'), 0.1, 0.1)"}
+    assert len(readings) == 3
+
+
+def test_a_decimal_keeps_its_digits_if_a_validator_moves_an_untyped_number_to_its_path():
+    swapped = Annotated[tuple[Decimal, Any], AfterValidator(lambda pair: pair[::-1])]
+    value = read_typed("[0.10, 0.10]", TypeAdapter(swapped).validate_json)
+    assert repr(value) == "(0.1, Decimal('0.10'))"
+
+
 @pytest.mark.parametrize(
     ("hint", "text"),
     [
