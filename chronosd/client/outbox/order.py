@@ -22,6 +22,9 @@ from chronosd.errors import BrokerError, ChronosError
 
 _log = logging.getLogger("chronosd.client")
 
+_FEW_KEYS = 10
+"""More keys are looked up together, because the query for each one passes all rows of the transaction."""
+
 type _Line = tuple[str, str]
 """The Redis key of a task's stream, and the task's key."""
 type Drive = Callable[[Any], Any]
@@ -51,6 +54,8 @@ def send_earlier_rows(
         try:
             ordered = dict(zip(queues, drive(send_all([*map(is_ordered, queues.values())])), strict=True))
             blocked = {line for line in firsts if ordered[line[0]]}
+            if len(blocked) > _FEW_KEYS and (others := _lines_of_others(tasks, read_rows)) is not None:
+                blocked &= others
             for line in [*blocked]:
                 _send(core, _unsent(line, firsts[line], read_rows, drive), drive)
                 blocked.remove(line)
@@ -61,6 +66,18 @@ def send_earlier_rows(
                 back_off(core.drafter, started_at)
             _log.warning("could not send the tasks of a key to Redis; a daemon will retry: %s", error)
     return [task for task in tasks.values() if _line_of(task.draft) not in blocked]
+
+
+def _lines_of_others(tasks: Mapping[int, OutboxTask], read_rows: ReadRows) -> set[_Line | None] | None:
+    """Returns the keys of other tasks' rows up to the last of ``tasks``; None if there are too many rows."""
+    most, own = 2 * len(tasks), {task.row for task in tasks.values()}
+    if len(rows := read_rows('"key":', before=max(tasks), most=most)) == most:
+        return None
+    lines = set[_Line | None]()
+    for row in set(rows) - own:
+        with suppress(ChronosError):  # the relay reports an invalid row
+            lines.add(_line_of(draft_of_row(row)))
+    return lines
 
 
 def _unsent(line: _Line, seq: int, read_rows: ReadRows, drive: Drive) -> list[Draft]:
