@@ -11,6 +11,7 @@ from chronosd.broker.admin.kinds import Publication, PublishedKind
 from chronosd.broker.tasks.beat import BeatEntry, entry_id, note_sent, publish_entries
 from chronosd.broker.tasks.outcomes import keep_outcome
 from chronosd.broker.tasks.schedule import enqueue_now, fire
+from chronosd.config import cron
 from chronosd.config.load import parse
 from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
 from chronosd.web.console.app import build
@@ -179,3 +180,11 @@ def test_long_names_are_shown_whole(bench, bench_url):
         for name in names:
             client.schedule(name, KIND, {}, every="1h", queue="q")
     assert rows(bench_url, bench.namespace.prefix).keys() == names
+
+
+def test_the_page_computes_no_occurrences_that_it_does_not_show(bench, bench_url, client, monkeypatch):
+    client.schedule("yearly", KIND, {}, cron="7 7 29 2 *")
+    asked, next_after = [], cron.Cron.next_after
+    monkeypatch.setattr(cron.Cron, "next_after", lambda rule, at: asked.append(at) or next_after(rule, at))
+    assert "yearly" in rows(bench_url, bench.namespace.prefix)
+    assert len(asked) <= 2  # for the chart, on the day before the occurrence
