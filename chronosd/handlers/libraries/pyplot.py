@@ -74,6 +74,6 @@ def _submit_as_helper(
     return _submit(self, call)
 
 
-Gcf.figs = _CurrentFigures()
+Gcf.figs = _CurrentFigures()  # type: ignore[assignment, unused-ignore]  # matplotlib is optional
 threading.Thread.start = _start_as_helper  # type: ignore[method-assign]
 ThreadPoolExecutor.submit = _submit_as_helper  # type: ignore[method-assign, assignment]
