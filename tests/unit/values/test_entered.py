@@ -63,6 +63,12 @@ def test_many_untyped_numbers_that_equal_decimals_take_no_more_readings_than_few
     assert len(readings) == 3
 
 
+@pytest.mark.parametrize(("amount", "note"), [("1.50", "1.5"), ("12345678901234567.89", "12345678901234567")])
+def test_a_decimal_keeps_its_digits_if_quotes_around_all_numbers_would_select_another_type(amount, note):
+    adapter = TypeAdapter(tuple[str, str] | tuple[Decimal, Any])
+    assert repr(read_typed(f"[{amount}, {note}]", adapter.validate_json)) == f"(Decimal('{amount}'), {note})"
+
+
 def test_a_decimal_keeps_its_digits_if_a_validator_moves_an_untyped_number_to_its_path():
     swapped = Annotated[tuple[Decimal, Any], AfterValidator(lambda pair: pair[::-1])]
     value = read_typed("[0.10, 0.10]", TypeAdapter(swapped).validate_json)
