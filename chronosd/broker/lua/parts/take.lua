@@ -72,7 +72,7 @@ local function keeps_steps_after_go(key, msg, entry)
   return true
 end
 
--- Most hashes have only the first three to five of these fields.
+-- The fields that take_task unpacks, in this order. Most hashes have only the first three to five.
 local FIELDS = {
   'msg', 'state', 'enqueued_at', 'traceparent', 'defaults', 'tracestate', 'headers', 'sid', 'steps', 'key', 'debounce',
   'awaits', 'expires_at', 'crashes', 'unknown_since', 'free_starts', 'returned', 'timeout_ms',
@@ -85,6 +85,7 @@ local function read_fields(key)
   local size = may_be_short and redis.pcall('HLEN', key)
   if size == 3 or size == 4 or size == 5 then
     local task = redis.call('HMGET', key, unpack(FIELDS, 1, size))
+    -- A value is nil if it was not asked for, and false if it is missing. With none missing, there is no other field.
     if task[1] and task[2] and task[3] and task[4] ~= false and task[5] ~= false then return task end
   end
   may_be_short = false
