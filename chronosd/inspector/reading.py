@@ -23,6 +23,7 @@ from chronosd.broker.admin.history import Finished, HistoryPoint, read_history
 from chronosd.broker.admin.inspect import QueueStats, TaskPage
 from chronosd.broker.admin.partial_reads import with_omissions
 from chronosd.broker.admin.timetable import (
+    UPCOMING,
     ScheduleInfo,
     SchedulePage,
     declared_schedules,
@@ -186,7 +187,9 @@ class Reading(BlockingClient):
         configured = () if config is None else schedules_of(config)
         return tuple(self._list(timetable(self._namespace, configured)))
 
-    def list_schedules(self, config: Config | None = None, start: str = "", limit: int = 100) -> SchedulePage:
+    def list_schedules(
+        self, config: Config | None = None, start: str = "", limit: int = 100, *, _upcoming: int = UPCOMING
+    ) -> SchedulePage:
         """Returns a page of up to ``limit`` stored schedules (500 at most), sorted by name.
 
         The first page begins with the schedules that `schedules` returns.
@@ -195,7 +198,7 @@ class Reading(BlockingClient):
             start: the first name to list: ``next`` of the previous page, or any text.
         """
         configured = () if config is None else schedules_of(config)
-        return self._list(list_schedules(self._namespace, configured, start, limit))
+        return self._list(list_schedules(self._namespace, configured, start, limit, _upcoming))
 
     def stored_schedule(self, name: str) -> Schedule | None:
         """Returns the stored schedule with this name, as `run_schedule` takes it; None if there is none.
