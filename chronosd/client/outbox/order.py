@@ -73,11 +73,7 @@ def _lines_of_others(tasks: Mapping[int, OutboxTask], read_rows: ReadRows) -> se
     most, own = 2 * len(tasks), {task.row for task in tasks.values()}
     if len(rows := read_rows('"key":', before=max(tasks), most=most)) == most:
         return None
-    lines = set[_Line | None]()
-    for row in set(rows) - own:
-        with suppress(ChronosError):  # the relay reports an invalid row
-            lines.add(_line_of(draft_of_row(row)))
-    return lines
+    return {_line_of(draft) for draft in _valid_drafts(set(rows) - own)}
 
 
 def _unsent(line: _Line, seq: int, read_rows: ReadRows, drive: Drive) -> list[Draft]:
@@ -107,7 +103,10 @@ def _line_of(draft: Draft) -> _Line | None:
 
 
 def _drafts(rows: Iterable[OutboxRow], line: _Line) -> Iterator[Draft]:
+    return (draft for draft in _valid_drafts(rows) if _line_of(draft) == line)
+
+
+def _valid_drafts(rows: Iterable[OutboxRow]) -> Iterator[Draft]:
     for row in rows:
         with suppress(ChronosError):  # the relay reports an invalid row
-            if _line_of(draft := draft_of_row(row)) == line:
-                yield draft
+            yield draft_of_row(row)
