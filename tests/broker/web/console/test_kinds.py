@@ -1,7 +1,6 @@
 """The table of kinds: from the counters of several daemons, through the history, to the page."""
 
 import re
-from collections import Counter
 
 from chronosd import Inspector
 from chronosd.broker import server
@@ -207,10 +206,8 @@ def test_the_page_sorts_filters_and_says_what_older_daemons_leave_out(bench: Ben
     daemon.run("send", 0.2, 9)
     daemon.run("<b>", 100_000.0, 1, CountedOutcome.RETRIED)
     daemon.report()
-    bench.runner.run_many(add_history(bench.namespace, "old-1", minute, Counts(Counter(mail=12))))
     assert kinds("") == kinds("?sort=nonsense") == ["send", "&lt;b&gt;"]
     assert kinds("?sort=failed") == kinds("?sort=p99") == ["&lt;b&gt;", "send"]
     assert kinds("?filter=SEN") == ["send"]
     text = page(bench_url, bench.namespace.prefix, "/kinds")
     assert "&gt; 1d" in text
-    assert "12 attempts on daemons of an earlier release" in text

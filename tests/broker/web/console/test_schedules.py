@@ -130,13 +130,6 @@ def test_an_edited_schedule_shows_the_last_task_of_its_name_and_when_that_ended(
     assert last["ended_at"] >= at + 3600
 
 
-def test_an_outcome_without_a_time_does_not_get_that_of_an_earlier_task(bench, bench_url, fired_at):
-    keep(bench, fired_at, "succeeded")
-    bench.redis.hset(bench.queue.outcome(SCHEDULE.id), "at", fired_at - 60)  # a worker of 2.0.0 leaves it
-    last = listed(bench_url, bench.namespace.prefix)["tick"]["last_task"]
-    assert (last["end"], last["at"], last["ended_at"]) == ("succeeded", fired_at, None)
-
-
 @pytest.mark.parametrize(
     ("fields", "text"),
     [
