@@ -13,7 +13,9 @@ from datetime import date
 from decimal import Decimal
 from pathlib import Path
 
-from chronosd import Chain, Group, RetryIn, SkipRetry, Task, TaskFailed
+from pydantic import BaseModel
+
+from chronosd import Chain, Group, RateLimited, RetryIn, SkipRetry, Task, TaskFailed
 
 HERE = Path(__file__).parent
 
@@ -507,3 +509,50 @@ def invoicer(task):
 async def fan_out(task):
     children = (task.run(f"child {number}", _child(task, number)) for number in range(task.args))
     return await asyncio.gather(*children)
+
+
+async def refused(task):
+    if not is_upgraded():
+        raise RateLimited("1h")
+    return note(task.id)
+
+
+class Patch(BaseModel):
+    name: str | None = None
+    email: str | None = None
+
+
+async def patch(task: Task[Patch]):
+    return task.args.model_dump(exclude_unset=True)
+
+
+def _charge_with_a_secret(task):
+    note(f"{task.id}: charge")
+    raise Declined("declined by https://shop:hunter2@bank.example.com/", 402)
+
+
+def _poll():
+    if not is_upgraded():
+        raise RetryIn("1h", charge=False)
+
+
+def _fail_for_an_hour():
+    if not is_upgraded():
+        raise RetryIn("1h")
+
+
+def late_refunder(task):
+    try:
+        task.step("charge", _charge_with_a_secret, task)
+    except Declined as error:
+        code = error.code
+    task.step("refund", note, f"{task.id}: refund")
+    task.step("mail", _fail_for_an_hour)
+    return code
+
+
+def poller(task):
+    try:
+        task.step("poll", _poll)
+    finally:
+        task.step("release", note, f"{task.id}: release, {is_upgraded()}")

@@ -28,8 +28,8 @@ _WAITING_SINCE = re.compile(rb'(?<="since":)[\d.]+(?=,"waits":)')
 """In the journal of a task."""
 _START = re.compile(rb"(?<=s from )\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d")
 """In the definition of an interval. A recorded start that is near the recording must be in UTC."""
-_KEY_WITH_INSTANTS = re.compile(rb"}:ended$|:beat:")
-"""A history has instants in its ids and records, and beat in its state."""
+_KEY_WITH_INSTANTS = re.compile(rb"}:ended$|:beat:|:beat_sent:")
+"""A history has instants in its ids and records, and beat in its state and its sends."""
 _INNER_INSTANT = re.compile(rb"(?<![\w.])\d{10,13}(\.\d+)?\b")
 
 
