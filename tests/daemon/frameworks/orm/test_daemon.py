@@ -1,4 +1,4 @@
-"""A worker ends the transaction of SQLAlchemy's `scoped_session` after each attempt."""
+"""A daemon's worker removes SQLAlchemy's `scoped_session` after each attempt."""
 
 import pytest
 

@@ -1,0 +1,1 @@
+"""Handlers that use SQLAlchemy, on SQLite and on PostgreSQL."""
