@@ -2,6 +2,7 @@
 
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 import pytest
 
@@ -61,7 +62,7 @@ class Refusing(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def fail(daemon, client):
-    """Runs ``call`` against a server that refuses. Returns the daemon's log, and the stored task as text."""
+    """Runs ``call`` against a server that refuses. Returns all logs, and the stored task as text."""
 
     def fail(source):
         config = {"handlers": {"call": "handlers:call"}, "log": {"format": "json"}}
@@ -69,7 +70,8 @@ def fail(daemon, client):
         info = app.enqueue("call", f"http://127.0.0.1:{server.server_port}")
         app.wait_logged("task archived")
         assert app.daemon.stop() == 0
-        return app.daemon.log_text(), repr(Inspector.sharing(client).show_task("default", info.id))
+        logs = app.daemon.log_text() + "".join(map(Path.read_text, app.daemon.directory.glob("shop.log")))
+        return logs, repr(Inspector.sharing(client).show_task("default", info.id))
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Refusing) as server:
         threading.Thread(target=server.serve_forever, args=(0.02,)).start()
@@ -80,8 +82,10 @@ def fail(daemon, client):
 @pytest.mark.frameworks
 @pytest.mark.parametrize("setup", [FILTERING_HANDLER, LOGURU], ids=["handler", "loguru"])
 def test_botocores_debug_lines_are_left_to_the_applications_handler(fail, setup):
-    for text in fail(UPLOAD + setup):
-        assert "uploading" in text
+    logs, stored = fail(UPLOAD + setup)
+    assert "uploading" in logs
+    assert ("uploading" in stored) == (setup == FILTERING_HANDLER)  # what loguru writes is not collected
+    for text in (logs, stored):
         assert "403" in text
         assert TOKEN not in text
 

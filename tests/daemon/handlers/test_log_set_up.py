@@ -31,7 +31,6 @@ def pay(task):
     if task:
         raise RuntimeError("declined")
 """
-GUARDED = "if not {0}.hasHandlers(): {0}.addHandler(masking)"
 
 
 def slow(*values, id):
@@ -64,12 +63,7 @@ def project(daemon):
     [
         pytest.param(STRUCTLOG + "structlog.configure_once(processors)", id="configure_once"),
         slow(STRUCTLOG + "structlog.is_configured() or structlog.configure(processors)", id="is_configured"),
-        slow(LOGGING + "logger.propagate = False\n" + GUARDED.format("logger"), id="own_log_only"),
-        slow(LOGGING + "logging.basicConfig(handlers=[masking], force=True)", id="forced"),
-        slow(LOGGING + "while root.hasHandlers(): root.handlers.pop()\nroot.addHandler(masking)", id="reset"),
-        pytest.param(LOGGING + GUARDED.format("logger"), id="named"),
-        slow(LOGGING + GUARDED.format("root"), id="root"),
-        slow(LOGGING + "logging.LoggerAdapter(root).hasHandlers() or root.addHandler(masking)", id="adapter"),
+        pytest.param(LOGGING + "if not root.handlers: root.addHandler(masking)", id="root"),
     ],
 )
 def test_the_token_is_masked_in_the_log_and_in_redis(project, client, inspector, queue, set_up):

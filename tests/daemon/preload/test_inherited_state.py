@@ -77,6 +77,7 @@ def test_executors_clients_logging_and_signal_handlers_of_a_module_work_in_each_
         listener.start()
         atexit.register(listener.stop)
         logging.getLogger("app").addHandler(logging.handlers.QueueHandler(records))
+        logging.basicConfig()
         logging.getLogger().setLevel("DEBUG")
         signal.signal(signal.SIGUSR2, lambda *_: ledger.write("signal", "-"))
 

@@ -15,11 +15,12 @@ def target(tmp_path: Path) -> Iterator[Path]:
     path = tmp_path / "log"
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     log.configure("info", "json", fd=fd)
+    root = logging.getLogger()
+    pytests, root.handlers = root.handlers, []
+    logging.basicConfig()  # or pytest's handlers would claim every record
+    root.handlers += pytests
     yield path
     running_task.set(None)
     log.configure("info", "json")
-    for handler in logging.getLogger().handlers[:]:
-        if type(handler).__module__ == "chronosd.log.bridge":
-            logging.getLogger().removeHandler(handler)
     logging.captureWarnings(False)
     os.close(fd)
