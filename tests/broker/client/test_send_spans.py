@@ -8,7 +8,7 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from chronosd import AsyncClient, BrokerUnavailable, Chain, Client, Group, Kind, TaskIdConflict, trace
+from chronosd import AsyncClient, BrokerUnavailable, Chain, Client, Group, Kind, TaskIdConflict
 from chronosd.broker.keys import Field, Namespace
 from chronosd.testing import AsyncRecordingClient, RecordingClient
 
@@ -25,8 +25,7 @@ def spans(monkeypatch):
     provider, exporter = TracerProvider(), InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(api, "_TRACER_PROVIDER", provider)
-    yield exporter.get_finished_spans
-    trace._tracer_of.cache_clear()
+    return exporter.get_finished_spans
 
 
 @pytest.fixture(params=["sync", "async"])

@@ -7,7 +7,7 @@ import pytest
 from opentelemetry import trace as api
 from opentelemetry.sdk.trace import TracerProvider
 
-from chronosd import Client, trace
+from chronosd import Client
 from tests.support.daemons.daemon import Daemon
 from tests.support.waiting import LONG_S
 
@@ -68,7 +68,6 @@ def test_a_request_its_task_and_what_that_enqueues_are_one_trace(
     with Client(redis_url, namespace=namespace, timeout=LONG_S) as client, started as request:
         client.enqueue("order")
         client.enqueue("slow", max_retry=0)
-    trace._tracer_of.cache_clear()
     one.start(wait=False)
     assert one.wait() == 0
     spans = {

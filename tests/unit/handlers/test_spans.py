@@ -4,7 +4,7 @@ import asyncio
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -37,7 +37,7 @@ PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 
 @pytest.fixture
-def configure(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Sampler], InMemorySpanExporter]]:
+def configure(monkeypatch: pytest.MonkeyPatch) -> Callable[[Sampler], InMemorySpanExporter]:
     """Configures an SDK as an application does, but only for this test."""
 
     def configured(sampler: Sampler) -> InMemorySpanExporter:
@@ -46,8 +46,7 @@ def configure(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Sampler], I
         monkeypatch.setattr(api, "_TRACER_PROVIDER", provider)
         return exporter
 
-    yield configured
-    trace._tracer_of.cache_clear()
+    return configured
 
 
 @pytest.fixture
@@ -99,6 +98,15 @@ def handler(kind: str, folder: Path) -> Handler:
 def task_of(args: Any, context: str = "") -> Task[Any]:
     steps = Steps({})
     return Task("id", "work", "mail", args, 2, trace=context, stored=steps)
+
+
+def test_a_provider_may_be_unhashable_as_that_of_logfire(
+    exporter: InMemorySpanExporter, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(TracerProvider, "__hash__", None)
+    asyncio.run(handler("work", tmp_path).func(task_of(None, PARENT)))
+    (span,) = exporter.get_finished_spans()
+    assert (span.name, text_of(span)[:35]) == ("process work", PARENT[:35])
 
 
 def test_without_an_sdk_a_handler_has_no_layer_more(tmp_path: Path) -> None:

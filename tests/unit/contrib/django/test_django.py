@@ -15,7 +15,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import chronosd
-from chronosd import Client, Task, trace
+from chronosd import Client, Task
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.django import close_connections, close_connections_async, enqueue_on_commit, setup
 from chronosd.errors import InvalidTask
@@ -112,7 +112,6 @@ def test_a_task_that_is_enqueued_after_the_commit_has_one_span(monkeypatch: pyte
         patch.setattr(opentelemetry.trace, "_TRACER_PROVIDER", provider)
         with transaction.atomic():
             enqueue_on_commit(RecordingClient(), "email:welcome")
-    trace._tracer_of.cache_clear()
     assert [span.name for span in exporter.get_finished_spans()] == ["send default"]
 
 
