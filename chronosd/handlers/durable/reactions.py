@@ -3,7 +3,7 @@
 Any later step or child counts, also outside the error's ``except`` block, with these exceptions:
 
 - a step of a branch or thread that was already running, because it has not got the error;
-- the steps of a loop's later rounds;
+- the steps after a loop has come round, unless their call site is new and the failed one does not recur;
 - a step of the same round that the loop has also begun without an error before it.
 
 Steps are told apart by their call sites. Where the order of the calls leaves doubt, a step counts.
