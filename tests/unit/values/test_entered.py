@@ -1,11 +1,12 @@
 """Reading the JSON that an operator has entered, without changing a value."""
 
+import json
 from datetime import date, datetime
 from decimal import Decimal
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import pytest
-from pydantic import AfterValidator, BaseModel, PlainSerializer, TypeAdapter
+from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, StrictFloat, TypeAdapter
 
 from chronosd.cli.task.signal_value import signal_value
 from chronosd.errors import InvalidPayload, InvalidTask
@@ -60,7 +61,50 @@ def test_many_untyped_numbers_that_equal_decimals_take_no_more_readings_than_few
 
     rows = read_typed(f"[{', '.join(['[0.10, 0.10, 0.10]'] * 50)}]", read)
     assert {repr(row) for row in rows} == {"(Decimal('0.10'), 0.1, 0.1)"}
-    assert len(readings) == 3
+    assert len(readings) == 4
+
+
+Money = Annotated[Decimal, Field(decimal_places=2)]
+
+
+def read_rows(row_type, rows):
+    """Returns the rows as they are read, and how many readings that has taken."""
+    adapter, readings = TypeAdapter(list[row_type]), []
+
+    def read(payload):
+        readings.append(len(payload))
+        try:
+            return adapter.validate_json(payload)
+        except ValueError:
+            raise InvalidPayload("invalid") from None
+
+    return read_typed(f"[{', '.join(rows)}]", read), len(readings)
+
+
+@pytest.mark.parametrize("decimal", [Decimal, Money])
+@pytest.mark.parametrize("other", [Any, StrictFloat, Annotated[StrictFloat, Field(ge=1)]])
+def test_400_rows_whose_decimal_recurs_keep_their_digits_in_a_few_readings(decimal, other):
+    class Row(BaseModel):
+        unit_price: decimal = Field(alias="unitPrice")
+        raw_price: other = Field(alias="rawPrice")
+
+    prices = [f"{n // 2 + 1}.{'00' if n % 4 < 2 else '50'[: n % 2 + 1]}" for n in range(400)]
+    rows, readings = read_rows(Row, [f'{{"rawPrice": {price}, "unitPrice": {price}}}' for price in prices])
+    assert [(str(row.unit_price), row.raw_price) for row in rows] == [(p, float(p)) for p in prices]
+    assert readings < 30
+
+
+def test_rows_of_two_types_keep_their_digits_or_are_rejected_with_a_remedy_that_works():
+    def row_type(decimal):
+        return tuple[Literal["price"], decimal] | tuple[Literal["weight"], StrictFloat]
+
+    entered = ['["price", 0.10]', '["weight", 0.10]'] * 200
+    expected = ["0.10", "0.1"] * 200
+    assert [str(number) for _, number in read_rows(row_type(Decimal), entered)[0]] == expected
+    with pytest.raises(InvalidTask, match=r"args\[\d+]\[1]: the number may lose digits; put each Decimal in"):
+        read_rows(row_type(Money), entered)
+    quoted = [json.dumps(["price", "0.10"]), entered[1]] * 200
+    assert [str(number) for _, number in read_rows(row_type(Money), quoted)[0]] == expected
 
 
 @pytest.mark.parametrize(("amount", "note"), [("1.50", "1.5"), ("12345678901234567.89", "12345678901234567")])
