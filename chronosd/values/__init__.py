@@ -16,6 +16,8 @@ Nothing here depends on handlers or Redis. Start with ``round_trip``::
     written_form      lets a type read its own JSON if pydantic writes it in another form
     known_keys        finds the keys of JSON that a type drops
     entered           reads JSON that an operator has entered, without rounding its numbers
+    digits            gives the decimals in that JSON their entered digits
+    table_rows        loads and validates the rows of SQLModel's tables
     differences       reports where and why two values differ
     opaque            the argument that carries the original message of a Celery task
     masks             masks the secrets in arguments and results for display

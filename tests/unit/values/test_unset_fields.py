@@ -7,7 +7,16 @@ from typing import Annotated, Literal
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, RootModel
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    Discriminator,
+    Field,
+    RootModel,
+    Tag,
+    field_validator,
+    model_validator,
+)
 
 from chronosd import Chain, DuplicateTask, Group, Kind, Task, current_task, handler
 from chronosd.client.draft import Drafter
@@ -170,3 +179,102 @@ def test_other_readers_get_every_field_and_unique_keeps_its_digest(update):
     assert json.loads(client.enqueued[0].payload) == {"patch": json.loads(of_go)}
     with pytest.raises(DuplicateTask):
         client.enqueue(update.bind(Patch.model_validate_json(of_go)), unique=60)
+
+
+class Contact(BaseModel):
+    name: str = None
+    email: str | None = None
+    phones: list[str] = Field(default_factory=list)
+    type: Literal["contact"] = "contact"
+    id: UUID = Field(default_factory=uuid4)
+
+    @field_validator("email")
+    @classmethod
+    def lowered(cls, email):
+        return email.lower()
+
+    @field_validator("phones")
+    @classmethod
+    def not_empty(cls, phones):
+        assert phones
+        return phones
+
+
+def test_validators_get_no_default_of_an_unset_field(client, seen, caplog):
+    @handler("contact", retention="1h")
+    def contact(patch: Contact) -> Contact:
+        seen.append((patch, set_in(patch)))
+        return current_task().step("echo", echo, patch)
+
+    def echo(patch) -> Contact:
+        return patch
+
+    for patch, given in [(Contact(name="a"), {"name": "a"}), (Contact(email="A@b"), {"email": "a@b"})]:
+        seen.clear()
+        results = [
+            client.enqueue(contact.bind(patch)),
+            client.enqueue("contact", {"patch": patch}, retention="1h"),
+        ]
+        assert seen == [(patch, given)] * 2
+        assert [set_in(client.result(result, type=Contact)) for result in results] == [given] * 2
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(
+    "declared",
+    [Contact | None, Address | Contact, Cat | Contact, Annotated[Cat | Contact, Field(discriminator="type")]],
+)
+def test_validators_get_no_default_in_a_union_or_a_container(declared):
+    patch = Contact(name="a")
+    assert sent(dict[str, list[declared]], {"k": [patch]}) == {"k": [patch]}
+
+
+def test_a_model_s_validator_sees_which_fields_were_set():
+    class Either(Address):
+        @model_validator(mode="after")
+        def one_field(self):
+            assert len(self.model_fields_set) == 1
+            return self
+
+    assert set_in(sent(Either, Either(floor=0))) == {"floor": 0}
+
+
+def test_a_default_need_not_have_its_field_s_type():
+    class Renaming(BaseModel):
+        name: str = None
+        age: int = None
+
+    assert set_in(sent(Renaming, Renaming(age=3))) == {"age": 3}
+
+
+def test_a_union_gets_the_defaults_that_tell_its_members_apart():
+    class Checked(BaseModel):
+        note: Annotated[str, AfterValidator(str.strip)] = ""
+
+    class Mail(Checked):
+        via: str = "mail"
+
+    class Text(Checked):
+        via: str = "text"
+        phone: str = ""
+
+    tags = Annotated[Mail, Tag("mail")] | Annotated[Text, Tag("text")]
+    by_function = Annotated[tags, Discriminator(lambda data: dict(data)["via"])]
+    for declared in (Mail | Text, by_function):
+        assert sent(declared, Text()) == Text()
+
+
+def test_an_unset_field_keeps_the_sender_s_default_if_the_receiver_has_another():
+    class Newer(Contact):
+        email: str | None = "new@example.com"
+
+    assert reader_of(Contact)(encode_as(Newer, Newer(), "args", 10**6)).email == "new@example.com"
+
+
+def test_an_unset_field_that_was_changed_in_place_does_not_count_as_left_out():
+    class Event(Contact):
+        extra: dict = {}
+
+    event = Event()
+    event.extra["at"] = (1, 2)
+    assert sent(Event, event).extra == {"at": [1, 2]}
