@@ -27,7 +27,10 @@ HANDLERS = """
 """
 
 
-@pytest.mark.parametrize("debug", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "debug",
+    [pytest.param(True, marks=pytest.mark.slow(in_gate=True)), pytest.param(False, marks=pytest.mark.slow)],
+)
 def test_each_line_is_logged_once_with_its_task(daemon, client, debug):
     one = daemon(handlers=HANDLERS, django="mysite.settings", config={"handlers": {"talk": "handlers:talk"}})
     assert manage(one, "-m", "django", "startproject", "mysite", ".").returncode == 0

@@ -101,7 +101,7 @@ watch_logging()
 """
 # One interpreter forks for each idiom, because the imports cost more than all the rest.
 FORKING = """
-import json, os, sys
+import atexit, json, logging.config, os, sys
 for directory, program in json.load(sys.stdin).items():
     if not os.fork():
         os.makedirs(directory)
@@ -109,7 +109,9 @@ for directory, program in json.load(sys.stdin).items():
         for fd in (1, 2):
             os.dup2(os.open(str(fd), os.O_WRONLY | os.O_CREAT | os.O_APPEND), fd)
         exec(program)
-        break
+        atexit._run_exitfuncs()
+        sys.stdout.flush()
+        os._exit(0)
     assert os.wait()[1] == 0, directory
 """
 
