@@ -14,7 +14,7 @@ from chronosd import log
 from chronosd.broker.message import Message
 from chronosd.errors import RetryIn, SkipRetry
 from chronosd.handlers.loading.load import make_handler
-from chronosd.handlers.outcome import Failed, Outcome, Postponed, Rejected, Succeeded
+from chronosd.handlers.outcome import SUCCEEDED, Failed, Outcome, Postponed, Rejected, Succeeded
 from chronosd.ipc.board import Board, Cell, RowState
 from chronosd.task import Task
 from chronosd.worker.execution.run import Cancelled, Run
@@ -406,6 +406,32 @@ def test_an_awaitable_that_nobody_awaited_is_no_success(board: Board) -> None:
             outcome = await rig.of(func)
             assert isinstance(outcome, Rejected)
             assert "await" in outcome.error
+
+    on_a_loop(board, test)
+
+
+def test_a_generator_behind_a_wrapper_runs_or_is_no_success(board: Board) -> None:
+    ran = []
+
+    def work() -> Any:
+        ran.append("work")
+        yield
+
+    async def async_work() -> Any:
+        yield
+
+    async def async_wrapper(task: Task[Any]) -> Any:
+        return async_work()
+
+    async def test(rig: Rig) -> None:
+        for func in (lambda task: async_work(), async_wrapper):
+            outcome = await rig.of(func, retention=0)
+            assert isinstance(outcome, Rejected)
+            assert "async generator, which has not run" in outcome.error
+        for _ in range(2):
+            await rig.of(lambda task: work(), retention=0)
+        assert ran == ["work", "work"]
+        assert await rig.of(lambda task: (object() for _ in "unused"), retention=0) is SUCCEEDED
 
     on_a_loop(board, test)
 
