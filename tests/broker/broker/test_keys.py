@@ -38,7 +38,9 @@ def test_the_keys_are_frozen() -> None:
         "actions": namespace.actions,
         "console": [namespace.logouts, namespace.bulk_actions, namespace.form_receipt("ab")],
         "schedules": namespace.schedules(""),
-        "schedule": [getattr(namespace.schedule("id", ""), name) for name in ("last", "fired", "lease")],
+        "schedule": [
+            getattr(namespace.schedule("id", ""), name) for name in ("last", "last_ms", "fired", "lease")
+        ],
         "unique": queue.unique("k", "ab"),
         "rate": queue.rate,
         "holds": [queue.holds, queue.hold_reasons, queue.refused, queue.parked],
@@ -61,7 +63,7 @@ def test_the_keys_are_frozen() -> None:
         "actions": "ns:actions",
         "console": ["ns:console:logouts", "ns:console:bulk", "ns:console:form:ab"],
         "schedules": "ns:schedules",
-        "schedule": ["ns:sched:id:last", "ns:sched:id:fired", "ns:sched:id:lease"],
+        "schedule": ["ns:sched:id:last", "ns:sched:id:last-ms", "ns:sched:id:fired", "ns:sched:id:lease"],
         "unique": "ns:{q}:unique:k:ab",
         "rate": "ns:{q}:rate",
         "holds": ["ns:{q}:holds", "ns:{q}:hold_reasons", "ns:{q}:refused", "ns:{q}:parked"],

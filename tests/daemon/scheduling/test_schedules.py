@@ -296,7 +296,7 @@ def test_a_skipped_occurrence_is_a_finding_and_a_stored_schedule_s_task_has_its_
         "s", "tick", cron="@yearly", timezone="Asia/Tokyo", retention="1h", headers={"long": "x" * 4085}
     )
     assert one.stop() == 0
-    redis.set(last, 0)
+    redis.mset({last: 0, last + b"-ms": 0})
     task_id = one.start().run_command("schedule", "run", "s").stdout.split()[0]
     assert client.result(task_id, timeout=LONG_S) == ["Asia/Tokyo", 4085]
     wait_until(lambda: "skipped within the last hour: yearly" in one.run_command("doctor").stdout)

@@ -102,9 +102,8 @@ class Deployment:
         """Makes each hourly schedule due ``ago`` seconds ago, and restarts. Returns that unix time."""
         at = int(self.inspector.server_time()) - ago
         for schedule in self._schedules:
-            self.runner.run(
-                redis_command("SET", self.namespace.schedule(schedule.id, schedule.queue).last, at - 3600)
-            )
+            keys = self.namespace.schedule(schedule.id, schedule.queue)
+            self.runner.run(redis_command("MSET", keys.last, at - 3600, keys.last_ms, (at - 3600) * 1000))
         for name, queue in ((name, queue) for name in self._wanted for queue in QUEUES):
             self.runner.run(redis_command("ZADD", self.namespace.queue(queue).due, "XX", at, name))
         self.restart(import_s)

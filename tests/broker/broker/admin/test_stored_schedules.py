@@ -335,7 +335,8 @@ def test_the_pause_of_a_declared_schedule_outlasts_a_change_of_its_queue(
         daemon.tune([schedule := make("@every 24h", queue=queue)])
         for _ in range(2):
             stage.runner.drive(daemon.run_once())
-        stage.run(redis_command("DEL", stage.namespace.schedule(schedule.id, queue).last))
+        keys = stage.namespace.schedule(schedule.id, queue)
+        stage.run(redis_command("DEL", keys.last, keys.last_ms))
         return str(stage.run(fire(stage.namespace, schedule, at, 5)).word)
 
     assert fire_in("a", 10) == "fired"

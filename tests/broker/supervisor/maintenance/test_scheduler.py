@@ -172,7 +172,7 @@ def test_a_newcomer_takes_no_time_from_a_leader_that_is_slow(bench: Bench) -> No
     slow = scheduler(bench, one)
     once(bench, slow)
     behind = server_now(bench) - 4
-    bench.redis.set(keys(bench, one).last, behind)
+    bench.redis.mset({keys(bench, one).last: behind, keys(bench, one).last_ms: behind * 1000})
     newcomer = scheduler(bench, one, owner="b")
     once(bench, newcomer)
     wait_until(lambda: "fired" in answers(bench, newcomer))
