@@ -3,7 +3,6 @@
 A row that a commit has expired is written without its fields, and a table's ``__init__`` validates nothing.
 """
 
-import sys
 from itertools import islice
 from typing import Any, Final
 
@@ -20,8 +19,6 @@ def is_table(cls: Any) -> bool:
 
 def load_rows(value: Any, name: str, max_parts: int) -> None:
     """Loads the expired fields of the rows in a value. Raises InvalidTask if a row cannot load one."""
-    if "sqlmodel" not in sys.modules:
-        return
     classes = classes_in(value, _QUICK_PARTS)  # None for a row whose relationships lead back to it
     if classes is not None and not any(map(is_table, classes)):
         return
