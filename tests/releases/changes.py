@@ -12,4 +12,8 @@ class Change(NamedTuple):
     """The same for observed.txt. A change of behaviour may have no such line in either file."""
 
 
-CHANGES = ()
+CHANGES = (
+    Change("have an outbox table on PostgreSQL or SQLite"),
+    Change("call the default client, or `aenqueue`, inside Django's `atomic`"),
+    Change("enqueue inside `atomic` without an outbox table, or with several open databases"),
+)

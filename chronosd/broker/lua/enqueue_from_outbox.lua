@@ -6,8 +6,9 @@
 --          then per task: its arguments in the long form of enqueue.lua, and the key of its receipt
 -- Returns  three values per task, as in the long form of enqueue.lua; the word is 'sent' if the task was stored before
 -- Note     A receipt is '1' for a task that was stored, 'sent  id' for a call that was merged into the debounced task
---          `id`, and 'word state holder' for a rejected task. A rejection is final, as it is for enqueue: the task is
---          not stored later, when the conflicting task has ended.
+--          `id`, 'sent withdrawn ' for a task that was cancelled before it was sent, and 'word state holder' for a
+--          rejected task. A rejection is final, as it is for enqueue: the task is not stored later, when the
+--          conflicting task has ended.
 --#include store_with_options
 local out, found = {}, nil
 

@@ -1,6 +1,7 @@
 """Writes tasks to the outbox of a Django database, and sends them after its commit."""
 
 import logging
+from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -12,7 +13,7 @@ from chronosd.client.outbox.order import send_earlier_rows
 from chronosd.client.reporting import reporting
 from chronosd.contrib.django.commits import hook, is_in_test_case
 from chronosd.contrib.django.outbox import warn_if_overdue
-from chronosd.contrib.django.rows import delete_rows, insert_row, rows_with, without_waiting
+from chronosd.contrib.django.rows import delete_rows, insert_rows, table_of, without_waiting
 from chronosd.contrib.django.uncommitted import UncommittedTask
 from chronosd.contrib.outbox import Outbox
 
@@ -22,19 +23,25 @@ _log = logging.getLogger("chronosd.client")
 class _Written(NamedTuple):
     task: OutboxTask
     seq: int
+    """The number of the task's row; 0 if the task is only recorded."""
     is_joined: bool
 
 
-def write(client: Client, alias: str, task: OutboxTask, *, is_joined: bool = False) -> None:
-    """Writes a task to a database's outbox, unless it is only recorded, and sends it after the commit.
+def write(client: Client, alias: str, tasks: Sequence[OutboxTask], *, is_joined: bool = False) -> None:
+    """Writes tasks to a database's outbox, unless they are only recorded, and sends them after the commit.
 
-    With ``is_joined``, the row is deleted once it is sent, so that no other Redis is given its task. Other
+    With ``is_joined``, a row is deleted once it is sent, so that no other Redis is given its task. Other
     rows stay for the relay, which lets their tasks survive a failover that loses the last writes.
     """
-    connection, is_real = connections[alias], not client.core.is_recording
-    with reporting([task.draft]):
-        seq = insert_row(alias, task.row) if is_real else None
-    batch, written = _Batch(client, alias), _Written(task, seq or 0, is_joined)
+    with reporting([task.draft for task in tasks]):
+        rows = [task.row for task in tasks]
+        seqs = [0] * len(rows) if client.core.is_recording else insert_rows(alias, rows)
+    for task, seq in zip(tasks, seqs, strict=True):
+        _send_at_commit(client, alias, _Written(task, seq, is_joined))
+
+
+def _send_at_commit(client: Client, alias: str, written: _Written) -> None:
+    connection, is_real, batch = connections[alias], not client.core.is_recording, _Batch(client, alias)
     if not connection.in_atomic_block:
         transaction.on_commit(partial(batch.send_alone, written), using=alias, robust=is_real)
         return
@@ -49,7 +56,7 @@ def write(client: Client, alias: str, task: OutboxTask, *, is_joined: bool = Fal
         else:
             hooks.append((set(), batch.send, True))  # only the tasks' own callbacks heed savepoints
         then = partial(batch.committed.append, written)
-    waiting = UncommittedTask(task.draft, [alias], then, seq=seq, is_joined=is_joined)
+    waiting = UncommittedTask(written.task.draft, [alias], then, seq=written.seq, is_joined=written.is_joined)
     hooks.insert(len(hooks) - (not is_alone), hook(alias, partial(waiting.committed, alias)))
 
 
@@ -72,14 +79,14 @@ class _Batch:
             Outbox(self.client).send([written.task for written in self.committed])
             return
         core, tasks = self.client.core, {written.seq: written.task for written in self.committed}
-        Outbox(self.client).send(send_earlier_rows(core, tasks, partial(rows_with, self._alias), core.drive))
+        Outbox(self.client).send(send_earlier_rows(core, tasks, table_of(self._alias), core.drive))
         self._delete_sent()
         warn_if_overdue(self._alias)
 
     def _delete_sent(self) -> None:
         # The relay reports a conflict in the row's column `error`.
         sent = {
-            seq: task.draft
+            seq: task
             for task, seq, is_joined in self.committed
             if is_joined and task.draft.is_answered and task.draft.reply != "conflict"
         }
@@ -87,8 +94,8 @@ class _Batch:
             return
         try:
             with without_waiting(self._alias):
-                delete_rows(self._alias, {seq: draft.new.id for seq, draft in sent.items()})
+                delete_rows(self._alias, {seq: task.id for seq, task in sent.items()})
         except Error as error:
             _log.debug("a daemon will delete the outbox rows of the sent tasks: %s", error)
         else:
-            shorten_receipts_of(self.client.core, sent.values())
+            shorten_receipts_of(self.client.core, (task.draft for task in sent.values()))

@@ -10,6 +10,7 @@ from weakref import WeakSet, WeakValueDictionary, ref
 
 from django.db import connections
 
+from chronosd.broker.tasks.workflow import is_recorded
 from chronosd.client.draft import Draft
 from chronosd.contrib.django.commits import Overtaken, hook, is_broken, on_commit_first, position_of
 from chronosd.contrib.django.rows import delete_rows
@@ -25,11 +26,11 @@ _logged_kinds: set[str] = set()
 
 
 class UncommittedTask:
-    """A task that waits for the commits of some databases. Only their callbacks keep this object alive.
+    """A task or workflow that waits for the commits of some databases, whose callbacks keep it alive.
 
     Args:
         send: called after the last commit, unless the task was cancelled.
-        seq: the task's row in the outbox of its only database, if it has one.
+        seq: the task's row in the outbox of its only database, or else 0.
         is_joined: whether a plain ``enqueue`` has joined the transaction, so a rollback may be a surprise.
     """
 
@@ -39,7 +40,7 @@ class UncommittedTask:
         aliases: list[str],
         send: Callable[[], None],
         *,
-        seq: int | None = None,
+        seq: int = 0,
         is_joined: bool = True,
     ) -> None:
         self.draft, self._waiting, self._seq, self._is_joined = draft, list(aliases), seq, is_joined
@@ -48,19 +49,23 @@ class UncommittedTask:
         self._polls, self._polled_at = 0, 0.0
         self._withdrawal: ref[Callable[[], None]] | None = None
         """The commit callback that cancels the task. A rollback drops it, which ends this reference."""
-        keys = filter(None, (draft.new.id, (draft.queue.name, draft.new.id), lock_of(draft)))
+        self._id = draft.workflow_id or draft.new.id
+        keys = filter(None, (self._id, (draft.queue.name, self._id), lock_of(draft)))
         self._peers = [_own.tasks.setdefault(key, WeakSet()) for key in keys]
         for peers in self._peers:
             peers.add(self)
-        _of_all_threads[draft.new.id] = self
+        _of_all_threads[self._id] = self
 
-    def register_first(self) -> None:
-        """Registers the task's callbacks ahead of the application's."""
+    def register_first(self, *later: Callable[[], None]) -> None:
+        """Registers the task's callbacks, and then those in ``later``, ahead of the application's."""
         for alias in self._waiting:
             previous, _own.last[alias] = _own.last.get(alias), self
             known = previous._overtaken.get(alias) if previous else None
-            if overtaken := on_commit_first(partial(self.committed, alias), alias, known):
-                self._overtaken[alias] = overtaken
+            callbacks: list[Callable[[], None]] = [partial(self.committed, alias), *later]
+            for callback in callbacks:
+                known = on_commit_first(callback, alias, known)
+            if known:
+                self._overtaken[alias] = known
 
     def committed(self, alias: str) -> None:
         """The commit callback of one of the task's databases."""
@@ -81,8 +86,8 @@ class UncommittedTask:
         """Cancels the task as part of the transaction, so that a rollback to a savepoint restores it."""
         alias = self._waiting[0]
         connection = connections[alias]
-        if self._seq is not None and not is_broken(connection):
-            delete_rows(alias, {self._seq: self.draft.new.id})
+        if self._seq and not is_broken(connection):
+            delete_rows(alias, {self._seq: self._id})
         callback = partial(self._withdrawn)
         connection.run_on_commit.insert(position_of(self.committed, alias), hook(alias, callback))
         self._withdrawal = ref(callback)
@@ -102,7 +107,7 @@ class UncommittedTask:
         It is no TaskNotFound, which programs take for a task that has finished.
         """
         return InvalidTask(
-            f"task {self.draft.new.id!r} is enqueued only when the open transaction commits; make this call"
+            f"task {self._id!r} is enqueued only when the open transaction commits; make this call"
             " after the atomic block, or enqueue the task with using(transaction=False)"
         )
 
@@ -135,13 +140,20 @@ def find(key: object) -> UncommittedTask | None:
 
 
 def own_task(task_id: str, queue: str | None) -> UncommittedTask | None:
-    """Returns the task with this id if it waits for the commit of this thread's transaction."""
+    """Returns the task with this id, or its workflow, if it waits for this thread's transaction to commit."""
+    if is_recorded(task_id) and (found := find(root_of(task_id))) and found.draft.workflow_id:
+        return found
     return find((queue, task_id) if queue else task_id)
+
+
+def root_of(any_id: str) -> str:
+    """Returns the id of the workflow to which an id belongs; any other id is returned as it is."""
+    return any_id.partition(":")[0] if is_recorded(any_id) else any_id
 
 
 def of_another_thread(task_id: str) -> Draft | None:
     """Returns the draft of a task that waits for a commit in another thread of this process."""
-    task = _of_all_threads.get(task_id)
+    task = _of_all_threads.get(task_id) or _of_all_threads.get(task_id := root_of(task_id))
     is_other = task is not None and task not in _own.tasks.get(task_id, ())
     return task.draft if task and is_other and task.draft.reply is None else None
 

@@ -61,6 +61,61 @@ class Tests(SimpleTestCase):
         with Client.from_config("chronos.yaml") as client, connect(client):
             share.enqueue(1, 1).refresh()
 """
+FRESH_TESTS = """
+from chronosd import default_client, handler
+from django.core import mail
+from django.test import TestCase
+import unittest
+
+@handler("erase")
+def erase(customer: int): ...
+
+def erase_and_check(between=lambda: None):
+    assert default_client().enqueued == []
+    erase.enqueue(1)
+    between()
+    assert [task.args for task in default_client().enqueued] == [{"customer": 1}]
+
+class WithData(TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        erase.enqueue(0)
+
+    def test_first(self):
+        erase_and_check()
+
+    def test_that_empties_its_mailbox(self):
+        erase_and_check(lambda: setattr(mail, "outbox", []))
+
+class Plain(unittest.TestCase):
+    def test_first(self):
+        erase_and_check()
+
+    test_second = test_first
+"""
+FRESH_FUNCTIONS = """
+import pytest
+from chronosd import default_client
+from django.test.utils import setup_test_environment
+from test_shop import erase, erase_and_check
+
+setup_test_environment()  # as pytest-django does
+
+@pytest.fixture(scope="module")
+def data():
+    erase.enqueue(0)
+
+@pytest.fixture
+def own():
+    erase.enqueue(2)
+
+@pytest.mark.parametrize("again", range(2))
+def test_without_a_database(data, again):
+    erase_and_check()
+
+def test_with_a_fixture_of_its_own(own):
+    assert len(default_client().enqueued) == 1
+"""
 SETTINGS = """
 SECRET_KEY, INSTALLED_APPS = "x", ["shop"]
 TASKS = {"default": {"BACKEND": "chronosd.contrib.django.TaskBackend"}}
@@ -86,3 +141,13 @@ def test_only_an_explicit_client_or_marker_reaches_the_server(project, queue):
     site.append("conftest.py", "from django.conf import settings\nsettings.configure()\n")
     site.python("-m", "pytest", "test_shop.py::test_marked", "-p", "no:cacheprovider")
     assert queue.redis.xlen(queue.keys.stream) == 2
+
+
+def test_each_test_begins_with_an_empty_recorder_and_keeps_it(project):
+    site = project("django", ["queues: [default]\nhandlers: [test_shop]\n"])
+    site.append("test_shop.py", FRESH_TESTS)
+    site.append("test_functions.py", FRESH_FUNCTIONS)
+    site.append("settings.py", "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3'}}\n")
+    assert "Ran 4 tests" in site.python("-m", "django", "test", "--settings=settings", "test_shop")
+    site.append("conftest.py", "from django.conf import settings\nsettings.configure()\n")
+    assert "3 passed" in site.python("-m", "pytest", "test_functions.py", "-p", "no:cacheprovider")

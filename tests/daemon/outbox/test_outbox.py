@@ -32,7 +32,6 @@ def test_a_daemon_enqueues_from_the_outbox_and_goes_on_after_the_death_of_its_wo
 ) -> None:
     one = daemon(handlers=HANDLERS, workers=2, outbox={"connect": "handlers:connect", "every": "100ms"})
     shop = Shop(one.directory / "shop.db", client)
-    young = shop.add("count", {}, age_s=-60)
     first = shop.add("count", {})
     one.start()
     wait_until(lambda: one.ledger.ends() == {first: 1})
@@ -44,6 +43,7 @@ def test_a_daemon_enqueues_from_the_outbox_and_goes_on_after_the_death_of_its_wo
     os.kill(worker, signal.SIGKILL)
     wait_until(connected.exists)
     second = shop.add("count", {})
+    young = shop.add("count", {}, age_s=-60)
     wait_until(lambda: one.ledger.ends() == {first: 1, second: 1})
     wait_until(lambda: shop.task_ids() == [young], what="the row is deleted after its task is enqueued")
     shop.close()

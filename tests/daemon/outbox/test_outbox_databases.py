@@ -37,46 +37,89 @@ def shop(request: pytest.FixtureRequest) -> Iterator[Database]:
         OF_THE_SESSION.discard(one.pid)
 
 
-def test_relays_that_work_at_the_same_time_do_not_wait_for_each_other(
-    shop: Database, redis_url: str, namespace: str
+def test_relays_that_work_at_the_same_time_neither_wait_for_nor_overtake_each_other(
+    shop: Database, redis_url: str, namespace: str, redis
 ) -> None:
     """On MariaDB one waited for the rows of the other, until an error after 50 s: to delete 500 rows it read
     the whole table."""
     with Client(redis_url, namespace=namespace, timeout=LONG_S) as client:
         outbox, connection = Outbox(client), shop.connect()
         cursor = connection.cursor()
-        for number in range(1000):
-            outbox.add(cursor, "order:ship", {"order": number, "customer": "Zoë \u2028 <ada>"})
+        tasks = [
+            outbox.add(cursor, "order:ship", {"order": number, "customer": "Zoë \u2028 <ada>"}, key="ada")
+            for number in range(1000)
+        ]
         connection.commit()
         passes = []
 
         class Meeting(Relay):
             """Has its first rows when another relay comes."""
 
-            def _send(self, rows: list[object]) -> object:
+            def _send(self, *args: object) -> object:
                 if not passes:
                     other = Relay(client, shop.connect, after_s=-60)
                     passes.append(other.run_once())
                     other.close()
-                    outbox.add(cursor, "order:ship")  # nor does the application wait
+                    tasks.append(outbox.add(cursor, "order:ship"))  # nor does the application wait
                     connection.commit()
-                return super()._send(rows)
+                return super()._send(*args)
 
         started_at = time.monotonic()
         first = Meeting(client, shop.connect, after_s=-60)
-        passes.append(first.run_once())
+        passes += [first.run_once(), first.run_once()]
         first.close()
         connection.close()
         assert time.monotonic() - started_at < 30
-        assert sum(one.sent for one in passes) == 1001
-        shared = [500, 501] if shop.kind != "sqlite" else [1000, 501]
-        assert [one.deleted for one in passes] == shared
+        assert [one.sent for one in passes] == [1000, 0, 1]
+        assert enqueued(redis, namespace, "default") == [task.id for task in tasks]
 
 
-def test_the_text_of_the_relays_queries_does_not_vary_and_rows_are_still_locked(
-    shop: Database, client: Client
-) -> None:
-    """A tracer names a query after its text. The relay would take an error for a lack of SKIP LOCKED."""
+def enqueued(redis, namespace, queue):
+    entries = redis.xrange(Namespace(namespace).queue(queue).stream)
+    return [fields[b"task_id"].decode() for _, fields in entries]
+
+
+def test_after_a_refusal_the_later_rows_of_its_queue_wait_for_the_next_pass(shop, fresh_server, namespace):
+    class Freeing(Relay):
+        """Finds the server full only with its first rows."""
+
+        def _send(self, *args):
+            try:
+                return super()._send(*args)
+            finally:
+                redis.config_set("maxmemory", 0)
+
+    with (
+        Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client,
+        connect_redis(fresh_server.url) as redis,
+        closing(shop.connect()) as connection,
+        closing(Freeing(client, shop.connect, after_s=-60)) as relay,
+    ):
+        outbox, cursor = Outbox(client), connection.cursor()
+        ordered = [outbox.add(cursor, "post", number, key="ada").id for number in range(510)]
+        other = outbox.add(cursor, "mail", queue="mail")
+        connection.commit()
+        redis.config_set("maxmemory", 1)
+        assert "queue default" in relay.run_once().postponed
+        assert [enqueued(redis, namespace, queue) for queue in ("default", "mail")] == [[], [other.id]]
+        relay.run_once()
+        assert enqueued(redis, namespace, "default") == ordered
+
+
+def test_a_row_from_a_host_whose_clock_is_ahead_is_not_overtaken(shop, client, redis, namespace):
+    with closing(shop.connect()) as connection, closing(Relay(client, shop.connect, after_s=3600)) as relay:
+        cursor = connection.cursor()
+        first, second, _ = (Outbox(client).add(cursor, "post", key="ada").id for _ in range(3))
+        cursor.execute(f"UPDATE chronosd_outbox SET created_at = 0 WHERE task_id = '{second}'")
+        connection.commit()
+        relay.run_once()
+        cursor.execute("DELETE FROM chronosd_outbox")
+        connection.commit()
+    assert enqueued(redis, namespace, "default") == [first, second]
+
+
+def test_the_text_of_the_relays_queries_does_not_vary(shop: Database, client: Client) -> None:
+    """A tracer names a query after its text."""
     queries: list[str] = []
 
     class Traced:
@@ -105,7 +148,7 @@ def test_the_text_of_the_relays_queries_does_not_vary_and_rows_are_still_locked(
         relay.run_once()
         first, second = queries_of_a_pass(), queries_of_a_pass()
     assert first == second
-    assert any(query.endswith("FOR UPDATE SKIP LOCKED") for query in second) is (shop.kind != "sqlite")
+    assert any(query.endswith("READ COMMITTED") for query in second) is (shop.kind != "sqlite")
 
 
 DJANGO = """
@@ -131,7 +174,7 @@ with transaction.atomic():
         enqueue_on_commit(client, "order:ship", {"discount": "100 %"})
 relay = Relay(client, databases()["default"], after_s=-60)
 passed = relay.run_once()
-print(passed.deleted, passed.sent, relay._can_skip_locked)
+print(passed.deleted, passed.sent, relay._has_isolation_levels)
 relay.close()
 """
 

@@ -49,7 +49,7 @@ def check(shop, driver, client, redis_url, namespace):
         first, second = await asyncio.to_thread(relay_twice)
         assert (first.sent, second.sent, second.refused, rows(shop)) == (2, 0, 1, ["a"])
         assert "task id 'a' is in use" in second.refusal
-        assert relay._can_skip_locked is (shop.kind == "postgresql")
+        assert relay._has_isolation_levels is (shop.kind == "postgresql")
         with Inspector(redis_url, namespace=namespace, timeout=LONG_S) as inspector:
             tasks = inspector.list_tasks("default", "pending").tasks
         assert [(task.id, task.args) for task in tasks] == [("a", ARGS), ("b", ARGS)]

@@ -225,7 +225,9 @@ def test_long_arguments_are_read_a_few_at_a_time(
     """After an outage 500 rows of 1 MiB each would have filled the memory of the worker."""
     sizes: list[int] = []
     send = database.relay._send
-    monkeypatch.setattr(database.relay, "_send", lambda rows: sizes.append(len(rows)) or send(rows))
+    monkeypatch.setattr(
+        database.relay, "_send", lambda rows, *more: sizes.append(len(rows)) or send(rows, *more)
+    )
     for length in (*[1_000_000] * 6, *[10] * 6):
         database.add("ship", "x" * length, queue="q")
     database.relay.run_once()

@@ -23,7 +23,7 @@ def plan(flow: Flow, group: Group) -> GroupPlan:
 
 def test_a_group_that_is_sent_twice_is_stored_once(flow: Flow) -> None:
     made = plan(flow, group_of(2))
-    (command,) = made.commands
+    (command,) = made.commands()
     assert flow.run(command) == "opened"
     assert flow.run(command) == "opened"
     runs = flow.fetch(count=10)
@@ -45,7 +45,7 @@ def test_a_group_that_cannot_be_stored_as_a_whole_is_not_stored_at_all(flow: Flo
 def test_of_a_group_whose_producer_died_halfway_nothing_runs_and_nothing_stays(flow: Flow) -> None:
     """Its first members ran, the others were never enqueued, the callback waited for ever."""
     made = plan(flow, group_of(1200))
-    *staging, opening = made.commands
+    *staging, opening = made.commands()
     assert len(staging) == 3
     for command in staging[:2]:
         flow.run(command)
