@@ -16,4 +16,12 @@ CHANGES = (
     Change("have an outbox table on PostgreSQL or SQLite"),
     Change("call the default client, or `aenqueue`, inside Django's `atomic`"),
     Change("enqueue inside `atomic` without an outbox table, or with several open databases"),
+    Change("have a logging handler, and want its lines in the daemon's log too"),
+    Change("use `root.handlers[0]`, or mask under `if root.handlers`"),
+    Change("call `basicConfig` with `level` or `stream`, or before your own set-up"),
+    Change("silence the root logger with a `NullHandler`"),
+    Change("start a shared process in an async handler, and read its pipes"),
+    Change("declare one function twice for one kind, with different options or schedules"),
+    Change("return a generator from a handler whose result is not kept"),
+    Change("declare a schedule both here and in chronos-go 1.4 or later"),
 )
