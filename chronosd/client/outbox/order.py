@@ -72,10 +72,10 @@ def send_earlier_rows(
 
     Returns the tasks that may be sent now; the others are left to the relay. Failures are only logged.
     """
+    if core.is_recording or not any([has_line(task.row) for task in tasks.values()]):
+        return list(tasks.values())
     lines = {seq: _lines_of(task.row) for seq, task in tasks.items()}
     firsts = {line: seq for seq in reversed(lines) for line in lines[seq]}
-    if not firsts or core.is_recording:
-        return list(tasks.values())
     blocked, started_at = set(firsts), monotonic()
     if not is_backing_off(core.drafter):
         try:

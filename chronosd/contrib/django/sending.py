@@ -15,7 +15,6 @@ from chronosd.contrib.django.commits import hook, is_in_test_case
 from chronosd.contrib.django.outbox import warn_if_overdue
 from chronosd.contrib.django.rows import delete_rows, insert_rows, table_of, without_waiting
 from chronosd.contrib.django.uncommitted import UncommittedTask
-from chronosd.contrib.outbox import Outbox
 
 _log = logging.getLogger("chronosd.client")
 
@@ -75,11 +74,12 @@ class _Batch:
     def send(self) -> None:
         if not self.committed:
             return
-        if self.client.core.is_recording:
-            Outbox(self.client).send([written.task for written in self.committed])
+        core = self.client.core
+        if core.is_recording:
+            core.send_committed([written.task for written in self.committed])
             return
-        core, tasks = self.client.core, {written.seq: written.task for written in self.committed}
-        Outbox(self.client).send(send_earlier_rows(core, tasks, table_of(self._alias), core.drive))
+        tasks = {written.seq: written.task for written in self.committed}
+        core.send_committed(send_earlier_rows(core, tasks, table_of(self._alias), core.drive))
         self._delete_sent()
         warn_if_overdue(self._alias)
 
