@@ -222,6 +222,29 @@ def test_a_cancelled_step_that_polls_keeps_the_errors_that_lead_to_the_clean_up(
     assert cancelled(handler, attempts.fields) == (CANCELLED, ["refund"])
 
 
+def poll_in_plain_code(task):
+    try:
+        raise RetryIn("1m", charge=False)
+    finally:
+        step("unlock")
+        step("notify")
+
+
+async def poll_in_async_code(task):
+    try:
+        raise RetryIn("1m", charge=False)
+    finally:
+        await step("unlock")
+        await step("notify")
+
+
+@pytest.mark.parametrize("handler", [poll_in_plain_code, poll_in_async_code])
+def test_a_cancelled_task_whose_plain_code_polls_cleans_up_and_ends(handler, caplog):
+    attempts = Attempts(handler)
+    assert (type(attempts.one()), effects) == (Postponed, [])
+    assert (cancelled(handler, attempts.fields), caplog.text) == ((CANCELLED, ["unlock", "notify"]), "")
+
+
 def time_out():
     store().stopped_by = "timeout"
     raise Interrupted("timeout")
