@@ -7,24 +7,37 @@ application's scope. The attempt's end removes the sessions in it. There are two
   handler uses its thread's session, which is removed too, and other threads are left to the application.
 - An inline task uses the session that its test already has, and leaves it open.
 
-Importing this module installs the patch and the listeners.
+Importing this module installs the patches and the listeners.
 """
 
 import asyncio
-import re
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import wraps
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import Connection, Engine, QueuePool, event
+from sqlalchemy import (
+    ColumnClause,
+    Compiled,
+    Connection,
+    Engine,
+    Function,
+    QueuePool,
+    TextClause,
+    UpdateBase,
+    event,
+)
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin, scoped_session
+from sqlalchemy.sql import visitors
+from sqlalchemy.sql.selectable import ForUpdateArg
 from sqlalchemy.util import ScopedRegistry, ThreadLocalRegistry
 
 from chronosd.handlers import libraries
 from chronosd.handlers.libraries.sqlalchemy import (
     current_branch,
+    is_autocommit,
     is_changed,
     listen_to_sessions,
     transaction_of,
@@ -38,15 +51,11 @@ _UNCOMMITTED = Rejected(
     " commit() or rollback() before returning"
 )
 
-_PLAIN_READ = re.compile(
-    r"\s*(?:select|with)\b(?!.*(?:\bfor\s+(?:update|share|no|key)\b|xact_lock|set_config))",
-    re.IGNORECASE | re.DOTALL,
-)
-"""A statement that leaves no lock or setting in its transaction. No driver or server tells this cheaply."""
+_PURE_FUNCTIONS = {"avg", "coalesce", "count", "date", "date_trunc", "lower", "max", "min", "now", "sum"}
 
 
 class _Users:
-    """The asyncio tasks and threads that use a session. It must not be closed or committed under them."""
+    """The asyncio tasks and threads that use a session. It must not be closed or released under them."""
 
     def __init__(self) -> None:
         self.branches: WeakSet[asyncio.Task[Any]] = WeakSet()
@@ -65,6 +74,13 @@ class _Users:
         if branch := current_branch():
             self.branches.discard(branch)
 
+    def are_suspended(self, caller: asyncio.Task[Any]) -> bool:
+        """Whether none of them can run while ``caller`` does."""
+        loop = caller.get_loop()
+        return not self.threads and all(
+            user is not caller and user.get_loop() is loop for user in self.branches
+        )
+
 
 class _Registry(ScopedRegistry[Any]):
     """One attempt's sessions of one scoped session."""
@@ -80,8 +96,9 @@ _ended: WeakSet[Task[Any]] = WeakSet()
 _users: WeakKeyDictionary[Session, _Users] = WeakKeyDictionary()
 _of_threads: WeakSet[scoped_session[Any]] = WeakSet()
 """The scoped sessions whose scope is the thread."""
-_readers: WeakKeyDictionary[SessionTransaction, list[QueuePool]] = WeakKeyDictionary()
-"""The implicit transactions of attempts' sync sessions that have only read, with their connections' pools."""
+_readers: WeakSet[SessionTransaction] = WeakSet()
+"""The implicit transactions of attempts' sessions that have run nothing but plain queries."""
+_is_plain: WeakKeyDictionary[Compiled, bool] = WeakKeyDictionary()
 _closing: set[asyncio.Task[None]] = set()
 
 
@@ -143,8 +160,8 @@ def end_call(task: Task[Any], *, has_failed: bool) -> None:
             with suppress(Exception):  # the connection may be gone, which also ends its transaction
                 if has_failed:  # or the thread's next call could commit this one's changes
                     registry().rollback()
-                else:
-                    _release_if_scarce(registry())
+                elif (begun := registry().get_transaction()) in _readers:
+                    _release_if_scarce(begun)
         for session in list(registry.registry.values()):
             _users_of(session).discard_caller()
     if task in _ended:
@@ -184,55 +201,89 @@ def _close(session: Any) -> bool:
 # -- scarce connections -------------------------------------------------------------------------------
 
 
-def _release_if_scarce(session: Session) -> None:
-    """Ends a transaction that has only read if its pool is running out, and keeps its objects loaded.
+def _release_if_scarce(reader: SessionTransaction) -> None:
+    """Returns a reader's connections to pools that are running out, where its session cannot notice that.
 
-    Otherwise the event loop could wait for a connection that one of its own coroutines holds.
+    The session keeps its transaction, objects and unflushed changes, and connects again when it needs to.
     """
-    begun = session.get_transaction()
-    pools = _readers.get(begun, ()) if begun else ()
-    if any(pool.checkedout() + 1 >= pool.size() for pool in pools) and not is_changed(session):
-        expires, session.expire_on_commit = session.expire_on_commit, False
-        with suppress(Exception):  # the session's own attempt gets an error with its next statement
-            session.commit()
-        session.expire_on_commit = expires
+    held = reader._connections  # each public way to release them also ends the transaction, and runs hooks
+    for connection, _, _, is_own in set(held.values()):
+        pool = connection.engine.pool
+        is_scarce = isinstance(pool, QueuePool) and pool.checkedout() + 1 >= pool.size()
+        with suppress(Exception):  # the connection may be gone
+            if is_scarce and is_own and not connection.dialect.is_async and not _has_snapshot(connection):
+                del held[connection], held[connection.engine]
+                connection.close()
+
+
+def _has_snapshot(connection: Connection) -> bool:
+    level = connection.get_execution_options().get("isolation_level", connection.default_isolation_level)
+    return level != "READ COMMITTED" and not is_autocommit(connection)
+
+
+def _is_plain_query(compiled: Compiled) -> bool:
+    """Whether a statement is certain to leave nothing in its transaction, such as a lock or a setting."""
+    if compiled not in _is_plain:
+        query: Any = compiled.statement
+        _is_plain[compiled] = query.is_select and not any(map(_may_have_effect, visitors.iterate(query)))
+    return _is_plain[compiled]
+
+
+def _may_have_effect(part: Any) -> bool:
+    if isinstance(part, Function):
+        return bool(part.packagenames) or part.name not in _PURE_FUNCTIONS
+    if isinstance(part, ColumnClause):
+        return part.is_literal and part.name not in ("*", "1")
+    has_text = any(getattr(part, name, None) for name in ("_hints", "_statement_hints", "_suffixes"))
+    is_custom = not type(part).__module__.startswith("sqlalchemy.")
+    return has_text or is_custom or isinstance(part, TextClause | ForUpdateArg | UpdateBase)
 
 
 @event.listens_for(Session, "after_transaction_create")
 def _note_transaction(session: Session, transaction: SessionTransaction) -> None:
     if transaction.origin is SessionTransactionOrigin.AUTOBEGIN and session in _users:
-        _readers[transaction] = []
-    if (caller := current_branch()) is None:
-        return
-    for reader in [begun.session for begun, pools in _readers.items() if pools]:
-        users = _users[reader]
-        with users.lock:
-            is_suspended = all(
-                branch is not caller and branch.get_loop() is caller.get_loop() for branch in users.branches
-            )
-            if reader is not session and is_suspended and not users.threads:
-                _release_if_scarce(reader)
+        _readers.add(transaction)
 
 
 @event.listens_for(Session, "after_transaction_end")
 def _forget_transaction(_session: Session, transaction: SessionTransaction) -> None:
-    _readers.pop(transaction, None)
-
-
-@event.listens_for(Session, "after_begin")
-def _note_pool(_session: Session, transaction: SessionTransaction, connection: Connection) -> None:
-    pool = connection.engine.pool
-    if transaction in _readers and isinstance(pool, QueuePool) and not connection.dialect.is_async:
-        _readers[transaction].append(pool)
+    _readers.discard(transaction)
 
 
 @event.listens_for(Engine, "before_cursor_execute")
-def _note_statement(connection: Connection, _cursor: Any, statement: object, *_: Any) -> None:
+def _note_statement(
+    connection: Connection, _cursor: Any, _sql: Any, _values: Any, context: Any, _: bool
+) -> None:
     if (begun := transaction_of(connection)) is None or begun.session not in _users:
         return
     _users[begun.session].add_caller()  # it may have been given the session, or one of its rows
-    if begun in _readers and not (isinstance(statement, str) and _PLAIN_READ.match(statement)):
-        del _readers[begun]
+    compiled = context and not context.execution_options.get("stream_results") and context.compiled
+    if begun in _readers and not (compiled and _is_plain_query(compiled)):
+        _readers.discard(begun)
+
+
+def _patch_connections() -> None:
+    # No event precedes the wait for a connection, or tells that a session has handed out its own.
+    connect, hand_out = Engine.raw_connection, Session.connection
+
+    @wraps(connect)
+    def raw_connection(engine: Engine) -> Any:
+        # Otherwise the event loop could wait for a connection that one of its own coroutines holds.
+        if caller := current_branch():
+            for reader in _readers.copy():
+                with (users := _users[reader.session]).lock:
+                    if users.are_suspended(caller):
+                        _release_if_scarce(reader)
+        return connect(engine)
+
+    @wraps(hand_out)
+    def connection(session: Session, *args: Any, **kwargs: Any) -> Connection:
+        handed_out = hand_out(session, *args, **kwargs)
+        if begun := session.get_transaction():
+            _readers.discard(begun)
+        return handed_out
+
+    Engine.raw_connection, Session.connection = raw_connection, connection  # type: ignore[method-assign,assignment]
 
 
 def _patch(scoped_class: Any) -> None:
@@ -247,5 +298,6 @@ def _patch_async() -> None:
 
 
 listen_to_sessions()
+_patch_connections()
 _patch(scoped_session)
 after_import("sqlalchemy.ext.asyncio", _patch_async)

@@ -8,7 +8,7 @@ from typing import Annotated
 
 import pytest
 from pydantic import AfterValidator
-from sqlalchemy import create_engine, insert, select, text
+from sqlalchemy import create_engine, event, func, insert, literal_column, select, text, update
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
@@ -149,35 +149,87 @@ def test_more_async_handlers_than_connections_can_read_and_wait(db, in_worker):
     assert db.engine.pool.checkedout() == 0
 
 
-@on_postgresql
-def test_a_lock_and_an_explicit_transaction_outlast_an_await_although_connections_are_scarce(db, in_worker):
-    db.insert("account")
+@pytest.fixture
+def while_scarce(db, in_worker):
+    """A function that runs a handler's two halves, between which another handler needs a connection."""
+    db.insert("account", 50)
     engine = create_engine(db.url, pool_size=1)
-    scoped, errors_of = scoped_session(sessionmaker(engine)), in_worker(2)
+    errors_of = in_worker(2)
 
-    def stays_open(begin):
+    def run_halves(before, after, **options):
+        scoped = scoped_session(sessionmaker(engine.execution_options(**options)))
         has_begun, has_read, found = asyncio.Event(), asyncio.Event(), []
 
         async def holds(task):
-            begin()
+            held = before(scoped)
             has_begun.set()
             await has_read.wait()
-            found.append(scoped().in_transaction())
+            found.append(after(scoped, held))
+            scoped.rollback()
 
         async def reads(task):
             await has_begun.wait()
-            scoped.get_one(Entry, "account")
-            has_read.set()
+            with engine.connect():
+                has_read.set()
 
         assert errors_of(holds, reads) == ["", ""]
         return found[0]
 
-    assert not stays_open(lambda: scoped.get_one(Entry, "account"))
-    assert stays_open(lambda: (scoped.begin(), scoped.get_one(Entry, "account")))
-    assert stays_open(lambda: scoped.get_one(Entry, "account", with_for_update=True))
-    assert stays_open(lambda: scoped.execute(text("SELECT pg_advisory_xact_lock(1)")))
-    assert stays_open(lambda: scoped.execute(text("SET LOCAL work_mem = '8MB'")))
+    yield run_halves
     engine.dispose()
+
+
+def in_use(scoped, _):
+    return scoped.bind.pool.checkedout()
+
+
+def load(scoped):
+    return scoped.get_one(Entry, "account")
+
+
+@on_postgresql
+def test_a_connection_is_released_only_if_its_transaction_holds_nothing(while_scarce):
+    names, lock = select(Entry.name), "pg_advisory_xact_lock(1)"
+    releasing = [
+        lambda scoped: load(scoped).lines,
+        lambda scoped: scoped.query(Entry).filter(func.lower(Entry.name) == "a", ~Entry.lines.any()).count(),
+    ]
+    keeping = [
+        lambda scoped: (scoped.begin(), load(scoped)),
+        lambda scoped: (load(scoped), scoped.connection()),
+        lambda scoped: scoped.get_one(Entry, "account", with_for_update=True),
+        lambda scoped: scoped.execute(select(names.with_for_update().subquery())),
+        lambda scoped: scoped.execute(names.suffix_with("FOR UPDATE")),
+        lambda scoped: scoped.execute(
+            select(update(Entry).where(False).values(cents=0).returning(Entry).cte())
+        ),
+        lambda scoped: scoped.execute(names.execution_options(yield_per=1)).all(),
+        lambda scoped: scoped.execute(select(func.pg_notify("paid", ""))),
+        lambda scoped: scoped.execute(select(literal_column(lock))),
+        lambda scoped: scoped.execute(text(f"SELECT {lock}").columns()),
+        lambda scoped: scoped.execute(text("SET LOCAL work_mem = '8MB'")),
+    ]
+    assert [while_scarce(before, in_use) for before in releasing] == [0] * len(releasing)
+    assert [while_scarce(before, in_use) for before in keeping] == [1] * len(keeping)
+    assert while_scarce(load, in_use, isolation_level="REPEATABLE READ") == 1
+
+
+def test_a_session_does_not_notice_that_its_connection_was_released(db, while_scarce):
+    commits = []
+
+    def changes(scoped):
+        event.listen(scoped(), "after_commit", commits.append)
+        (row := load(scoped)).cents += 1
+        return row
+
+    def rolls_back(scoped, row):
+        found = in_use(scoped, row), row.cents
+        scoped.rollback()
+        return *found, row.cents
+
+    assert (while_scarce(changes, rolls_back), commits) == ((0, 51, 50), [])
+    while_scarce(changes, lambda scoped, _: scoped.commit())
+    assert (db.column(Entry.cents), len(commits)) == ([51], 1)
 
 
 def test_a_session_stays_open_for_a_branch_that_outlives_its_attempt(db):
