@@ -57,7 +57,7 @@ def run(tmp_path):
             watch_logging()
             token = running_task.set(task)
             try:
-                exec("\n".join([PRELUDE, *map(textwrap.dedent, program)]), names)
+                exec(compile("\n".join([PRELUDE, *map(textwrap.dedent, program)]), "shop.py", "exec"), names)
             finally:
                 running_task.reset(token)
                 root.handlers, bank.handlers = pytests, []
@@ -99,6 +99,12 @@ def test_a_handler_claims_the_records_that_it_masks(run, set_up):
     [
         "for handler in root.handlers: handler.addFilter(mask_filter)",
         "for handler in root.handlers: handler.setFormatter(Mask())",
+        "for handler in root.handlers[:]: handler.addFilter(mask_filter)",
+        "for handler in root.handlers.copy(): handler.addFilter(mask_filter)",
+        "for handler in reversed(root.handlers): handler.addFilter(mask_filter)",
+        "for handler in bank.handlers + root.handlers: handler.addFilter(mask_filter)",
+        "for handler in root.handlers + bank.handlers: handler.addFilter(mask_filter)",
+        "root.handlers[0].addFilter(mask_filter)",
         "for handler in root.handlers: handler.addFilter(mask_filter)\nlogging.debug('calls basicConfig')",
         "for handler in root.handlers: handler.setFormatter(Mask())\nlogging.basicConfig()",
         "root.addHandler(sender(level='CRITICAL'))\nfor one in root.handlers: one.setFormatter(Mask())",
@@ -151,6 +157,9 @@ def test_the_level_of_basic_config_hides_lines(run):
         "bank.addHandler(logging.NullHandler())",
         "root.addHandler(logging.NullHandler())",
         "root.handlers = []",
+        "for handler in list(root.handlers): root.handlers.remove(handler)",
+        "for handler in root.handlers[:]: root.addHandler(handler)\nassert not root.hasHandlers()",
+        "root.addHandler(pager := sender(level='CRITICAL')); pager.addFilter(mask_filter)",
         "root.addHandler(gone := file()); root.removeHandler(gone)",
         "logging.debug('calls basicConfig')",
         "logging.basicConfig(level='DEBUG', format='%(message)s', filename=None, filemode='w')",
@@ -218,6 +227,11 @@ def test_the_renderer_of_a_pager_leaks_no_local_variable(run):
         ("logging.basicConfig(); bank.addHandler(sender(Mask()))", WITHHELD),
         ("logging.basicConfig(); root.addHandler(one := sender()); one.addFilter(mask_filter)", WITHHELD),
         ("root.addHandler(sender(Mask(), 'ERROR'))", WITHHELD),
+        ("logging.basicConfig(stream=own); bank.addHandler(sender(Mask()))", WITHHELD),
+        (
+            "root.handlers[0].addFilter(mask_filter); logging.basicConfig(stream=own)",
+            WITHHELD.replace("Sender", "DaemonLog"),
+        ),
         (
             """
             logging.basicConfig()
@@ -230,6 +244,41 @@ def test_the_renderer_of_a_pager_leaks_no_local_variable(run):
 )
 def test_a_line_that_has_bypassed_a_mask_is_not_stored(run, set_up, stored):
     assert run(set_up, "bank.info('card 4242')").stored == [stored]
+
+
+@pytest.mark.parametrize(
+    "set_up",
+    [
+        "if root.handlers: root.handlers[0].addFilter(mask_filter)",
+        "if len(root.handlers) > 0: root.handlers[0].addFilter(mask_filter)\nelse: root.addHandler(file())",
+        "logging.basicConfig(); bank.hasHandlers() or bank.addHandler(file(Mask()))",
+        "logging.basicConfig(stream=own); root.hasHandlers() or root.addHandler(file(Mask()))",
+        "logging.debug('calls basicConfig'); logging.basicConfig(handlers=[file(Mask())])",
+        "logging.basicConfig(); any(isinstance(one, logging.StreamHandler) for one in root.handlers)",
+        "logging.basicConfig(); root.handlers[0].addFilter(lambda record: True); bank.hasHandlers()",
+        "eval(compile('root.hasHandlers()', '/venv/site-packages/library.py', 'eval'))",
+    ],
+)
+def test_a_line_is_logged_but_not_stored_if_a_test_may_have_skipped_its_mask(run, set_up):
+    found = run(set_up, "bank.info('card 4242')")
+    (stored,) = found.stored
+    assert stored.startswith("(not stored, because the conditional logging set-up at ")
+    assert len(found.shown + found.own) == 1
+
+
+@pytest.mark.parametrize(
+    "set_up",
+    [
+        "root.hasHandlers() or logging.basicConfig()",
+        "logging.basicConfig(stream=own); root.handlers or logging.basicConfig(); logging.basicConfig()",
+        "logging.basicConfig(); [root.removeHandler(one) for one in root.handlers]; root.addHandler(file())",
+        "logging.basicConfig(stream=own, level='DEBUG')",
+        "eval(compile('bank.hasHandlers()', '/venv/site-packages/library.py', 'eval'))",
+    ],
+)
+def test_other_set_ups_store_their_lines_from_the_configured_level_up(run, set_up):
+    (stored,) = run(set_up, "bank.debug('key'); bank.info('paid')").stored
+    assert stored.endswith("paid")
 
 
 def test_a_listener_that_takes_over_the_root_loggers_handlers_writes_to_the_daemons_log(run):

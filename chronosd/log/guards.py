@@ -1,0 +1,88 @@
+"""Notes where a logging set-up has tested for handlers, because the branch that it skipped may add a mask.
+
+Both ``if root.handlers`` and ``if not root.handlers`` can guard a mask, so no answer is safe. The set-up gets
+the true answer, but the lines that may have missed its mask are not stored in Redis.
+"""
+
+import logging
+import os
+from enum import Enum, auto
+from types import FrameType
+
+from chronosd.log.masks import masks_of
+
+basic_handler: logging.Handler | None = None
+"""The handler that ``basicConfig`` has created for the daemon's log or for a stream."""
+
+
+class _Test(Enum):
+    EMPTY = auto()  # has found no handler on the root logger
+    LISTED = auto()  # has found `basic_handler` in a loop, which may have given it a mask
+    SKIPPED = auto()  # has taken `basic_handler` for a finished set-up
+
+
+_locations: dict[_Test, str] = {}
+
+
+def reset() -> None:
+    """Forgets the tests, and the handler of ``basicConfig``."""
+    global basic_handler
+    basic_handler = None
+    _locations.clear()
+
+
+def note_count(handlers: list[logging.Handler], caller: FrameType) -> None:
+    """Notes that ``caller`` has asked for the number or the truth of the root logger's ``handlers``."""
+    if caller.f_code is logging.Logger.hasHandlers.__code__:
+        is_about_root = caller.f_locals["self"] is logging.root
+        while caller.f_globals is vars(logging) and caller.f_back:  # a LoggerAdapter
+            caller = caller.f_back
+        if _is_applications(caller):
+            if basic_handler in handlers:
+                note_skipped(caller)
+            return
+        if not is_about_root:  # a library that only sets up its own logger
+            return
+    if not handlers and not _is_internal(caller):
+        _note(_Test.EMPTY, caller)
+
+
+def note_listing(caller: FrameType) -> None:
+    """Notes that ``caller`` has found `basic_handler` among the root logger's handlers."""
+    if not _is_internal(caller) and _is_applications(caller):
+        _note(_Test.LISTED, caller)
+
+
+def note_skipped(caller: FrameType) -> None:
+    """Notes that `basic_handler` has kept ``caller`` from adding a handler."""
+    _note(_Test.SKIPPED, caller)
+
+
+def notice(handler: logging.Handler, bypassed: logging.Handler | None, *, is_default: bool) -> str:
+    """Returns the text to store instead of a line that ``handler`` writes; empty if the line may be stored.
+
+    Args:
+        bypassed: another handler, whose mask the line has not passed.
+        is_default: ``handler`` is the daemon's log, or `basic_handler`.
+    """
+    if bypassed is not None:
+        return f"(not stored, because your {type(bypassed).__name__} might mask this line)"
+    for test, location in _locations.copy().items():
+        if (is_default or test is _Test.EMPTY) and (test is _Test.SKIPPED or not masks_of(handler)):
+            return f"(not stored, because the conditional logging set-up at {location} might skip a mask)"
+    return ""
+
+
+def _note(test: _Test, caller: FrameType) -> None:
+    _locations.setdefault(test, f"{os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}")
+
+
+def _is_internal(frame: FrameType) -> bool:
+    name = str(frame.f_globals.get("__name__"))
+    return name == "logging" or name.startswith(("logging.", "chronosd."))
+
+
+def _is_applications(frame: FrameType) -> bool:
+    from chronosd.tracebacks import is_application_file  # producers do not need it
+
+    return is_application_file(frame.f_code.co_filename)
