@@ -144,6 +144,32 @@ def test_the_handler_s_own_time_limit_ends_its_children_in_an_inline_test(start,
     assert list(map(is_running, start.pids)) == [False] * count
 
 
+def test_a_timeout_between_two_reads_ends_the_child():
+    children = []
+
+    async def upload(task):
+        children.append(
+            await asyncio.create_subprocess_exec("sh", "-c", "echo a; exec sleep 600", stdout=PIPE)
+        )
+        await children[0].stdout.read(1)
+        await asyncio.wait_for(asyncio.sleep(600), 0.01)
+
+    assert "TimeoutError" in run(upload).error
+    assert not is_running(children[0].pid)
+
+
+def test_siblings_in_gather_end_at_their_own_limits(start):
+    async def convert(task):
+        children = {await start(): limit for limit in (0.01, 0.01, 0.1)}
+        await asyncio.gather(*(asyncio.wait_for(child.wait(), limit) for child, limit in children.items()))
+
+    async def main():
+        assert "TimeoutError" in (await run_async(convert)).error
+        await asyncio.to_thread(wait_until, lambda: not any(map(psutil.pid_exists, start.pids)))
+
+    asyncio.run(main())
+
+
 def test_an_unrelated_timeout_spares_the_children_that_the_handler_has_stopped_waiting_for(start):
     helpers = []
 
