@@ -409,7 +409,8 @@ def app(request, tmp_path, own_application, client, inspector, caplog):
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_the_rule_holds(app, rule):
+def test_the_rule_holds(app, rule, monkeypatch):
+    monkeypatch.setattr(log, "_is_configured", False)  # by an earlier test in this process
     scenario, result, *differences = RULES[rule]
     expected = next((differs.result for differs in differences if differs.form == app.form), result)
     assert scenario(app) == expected
