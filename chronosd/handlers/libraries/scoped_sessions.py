@@ -43,7 +43,6 @@ from chronosd.handlers.libraries.sqlalchemy import (
     transaction_of,
 )
 from chronosd.handlers.outcome import Outcome, Rejected, Succeeded
-from chronosd.import_hooks import after_import
 from chronosd.task import Task, running_task
 
 _UNCOMMITTED = Rejected(
@@ -291,7 +290,8 @@ def _patch(scoped_class: Any) -> None:
     scoped_class.registry = property(_registry, lambda scoped, shared: vars(scoped).update(registry=shared))
 
 
-def _patch_async() -> None:
+def patch_async() -> None:
+    """Gives each attempt its own ``async_scoped_session`` too."""
     from sqlalchemy.ext.asyncio import async_scoped_session
 
     _patch(async_scoped_session)
@@ -300,4 +300,3 @@ def _patch_async() -> None:
 listen_to_sessions()
 _patch_connections()
 _patch(scoped_session)
-after_import("sqlalchemy.ext.asyncio", _patch_async)

@@ -1,6 +1,8 @@
 """Each attempt has its own scoped sessions, which are removed at its end."""
 
 import asyncio
+import subprocess
+import sys
 import threading
 from contextlib import closing
 from functools import partial
@@ -506,3 +508,16 @@ def test_an_inline_task_uses_the_flask_session_of_its_test_unless_it_has_its_own
         assert run(in_own_context) == Succeeded(b"0")
         session.commit()
     assert db.names() == ["fixture"]
+
+
+@pytest.mark.parametrize("first", ["sqlalchemy.ext.asyncio", "sqlalchemy.orm"])
+def test_an_application_may_import_any_part_of_sqlalchemy_first(first):
+    program = f"""if True:
+        from chronosd.handlers import libraries
+        libraries.watch()
+        import {first}
+        from sqlalchemy.ext.asyncio import async_scoped_session
+        assert isinstance(vars(async_scoped_session)["registry"], property)
+    """
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=LONG_S)
+    assert done.returncode == 0, done.stderr
