@@ -5,7 +5,7 @@ Such a task must not raise TaskNotFound, which programs take for a task that has
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from chronosd import framework
 from chronosd.broker.tasks.cancel import Cancellation
@@ -17,60 +17,77 @@ type Cancels = Literal["task", "workflow"] | None
 """What a call cancels, if it is a cancellation."""
 
 
+class Unsent(NamedTuple):
+    """What has become of a task that Redis did not know under its id."""
+
+    withdrawn: int = 0
+    """How many tasks a cancellation has withdrawn before they were sent."""
+    sent_as: str = ""
+    """The id under which the task was sent: its own, or that of the task into which it was merged."""
+
+
 def uncommitted(task: WorkflowId, queue: str | None) -> Any:
     """Returns the task if it waits for the commit of this thread's Django transaction; otherwise None."""
     return framework.require().own_task(*target_of(task, queue)) if framework.transaction_depth() else None
 
 
-def reach(
-    core: Core, task: WorkflowId, queue: str | None, call: Callable[[], Any], cancels: Cancels = None
-) -> Any:
-    """Returns the result of a call that needs a task in Redis, or else the number of withdrawn tasks.
+def reach[T](
+    core: Core,
+    task: WorkflowId,
+    queue: str | None,
+    call: Callable[[Any, str | None], T],
+    cancels: Cancels = None,
+) -> T | Unsent:
+    """Returns the result of ``call(task, queue)``, or else what a cancellation has withdrawn.
 
     Raises the errors of ``call`` and of `chronosd.framework.Framework.reach_unsent`.
     """
 
-    def withdrawn() -> int:
+    def ask() -> Unsent:
         project = framework.with_databases()
-        return project.reach_unsent(core, *target_of(task, queue), cancels) if project else 0
+        return project.reach_unsent(core, *target_of(task, queue), cancels) if project else Unsent()
 
     if uncommitted(task, queue):  # an earlier task may have had its id
-        return withdrawn()
+        return ask()
     try:
-        result = call()
+        result = call(task, queue)
     except TaskNotFound:
-        if count := withdrawn():
-            return count
-        with suppress(TaskNotFound):  # it may have been sent just now
-            if framework.with_databases():
-                return call()
+        if (unsent := ask()).withdrawn:
+            return unsent
+        with suppress(TaskNotFound):
+            if unsent.sent_as:
+                return call(unsent.sent_as, target_of(task, queue)[1])
         raise
-    return (_has_ended(result, cancels) and withdrawn()) or result
+    return unsent if _has_ended(result, cancels) and (unsent := ask()).withdrawn else result
 
 
-async def areach(
+async def areach[T](
     core: Core,
     task: WorkflowId,
     queue: str | None,
-    call: Callable[[], Awaitable[Any]],
+    call: Callable[[Any, str | None], Awaitable[T]],
     cancels: Cancels = None,
-) -> Any:
+) -> T | Unsent:
     """The async form of `reach`."""
     if not (project := framework.with_databases()):
-        return await call()
+        return await call(task, queue)
 
-    async def withdrawn() -> int:
-        return await project.in_own_thread(project.reach_unsent, core, *target_of(task, queue), cancels)
+    async def ask() -> Unsent:
+        found: Unsent = await project.in_own_thread(
+            project.reach_unsent, core, *target_of(task, queue), cancels
+        )
+        return found
 
     try:
-        result = await call()
+        result = await call(task, queue)
     except TaskNotFound:
-        if count := await withdrawn():
-            return count
+        if (unsent := await ask()).withdrawn:
+            return unsent
         with suppress(TaskNotFound):
-            return await call()
+            if unsent.sent_as:
+                return await call(unsent.sent_as, target_of(task, queue)[1])
         raise
-    return (_has_ended(result, cancels) and await withdrawn()) or result
+    return unsent if _has_ended(result, cancels) and (unsent := await ask()).withdrawn else result
 
 
 def _has_ended(result: Any, cancels: Cancels) -> bool:

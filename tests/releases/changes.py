@@ -14,7 +14,7 @@ class Change(NamedTuple):
 
 CHANGES = (
     Change("have an outbox table on PostgreSQL or SQLite"),
-    Change("call the default client, or `aenqueue`, inside Django's `atomic`"),
+    Change("call the default client, `task.client` or `aenqueue` inside Django's `atomic`"),
     Change("enqueue inside `atomic` without an outbox table, or with several open databases"),
     Change("keep an ORM object, or a scoped session's `info` or `bind`, for later tasks"),
     Change("use a `scoped_session` or `async_scoped_session` in async handlers"),

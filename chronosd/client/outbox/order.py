@@ -49,7 +49,7 @@ class _Line(NamedTuple):
     debounce: str = ""
 
 
-def has_line(row: OutboxRow) -> bool:
+def has_key(row: OutboxRow) -> bool:
     """Whether a row has a key or a debounce key, so that its order may matter."""
     return '"key":' in row.options
 
@@ -72,7 +72,7 @@ def send_earlier_rows(
 
     Returns the tasks that may be sent now; the others are left to the relay. Failures are only logged.
     """
-    if core.is_recording or not any([has_line(task.row) for task in tasks.values()]):
+    if core.is_recording or not any([has_key(task.row) for task in tasks.values()]):
         return list(tasks.values())
     lines = {seq: _lines_of(task.row) for seq, task in tasks.items()}
     firsts = {line: seq for seq in reversed(lines) for line in lines[seq]}
@@ -100,7 +100,7 @@ def send_earlier_rows(
 
 def _lines_of(row: OutboxRow) -> list[_Line]:
     """Returns the lines of a row's task, or of the tasks with which its workflow begins."""
-    if not has_line(row):
+    if not has_key(row):
         return []
     try:
         options = orjson.loads(row.options)

@@ -40,8 +40,8 @@ def refuse_ordered_keys(client: Client, tasks: Sequence[JoinedTask]) -> None:
     if ordered := client.core.drive(may_be_ordered(client.core, queues)):
         raise InvalidTask(
             f"queue {min(ordered)!r} is ordered, or no daemon has served it yet, and without an outbox row a"
-            ' later transaction could overtake this task; enqueue it with using(transaction="ALIAS"), for the'
-            " database that locks its key, with using(transaction=False), or in transaction.on_commit"
+            " later transaction could overtake this task; make the call in transaction.on_commit, or enqueue"
+            ' each task with using(transaction="ALIAS"), for the database that locks its key'
         )
 
 

@@ -8,7 +8,16 @@ from pathlib import Path
 
 import pytest
 
-from chronosd import AsyncClient, BrokerUnavailable, Client, DuplicateTask, Inspector, State, TaskIdConflict
+from chronosd import (
+    AsyncClient,
+    BrokerUnavailable,
+    Client,
+    DuplicateTask,
+    Group,
+    Inspector,
+    State,
+    TaskIdConflict,
+)
 from chronosd.broker.commands import BATCH
 from chronosd.cli.main import main
 from chronosd.client.draft import TaskInfo
@@ -213,3 +222,9 @@ def test_queues_are_counted_although_one_node_is_silent(
     rows = [line.split()[:2] for line in listed.out.splitlines()[1:]]
     assert rows == [[name, "1"] for name in queues if name != silent]
     assert f"their cluster node is unreachable: {silent}" in listed.err
+
+
+def test_each_of_several_groups_of_one_queue_is_stored(client, inspector, queues):
+    for _ in range(3):
+        client.enqueue_group(Group().add("k", queue=queues[0]))
+    assert inspector.queue_stats(queues[0]).pending == 3

@@ -9,6 +9,7 @@ from tests.support.apps.django_programs import (
     ORDERED,
     on_all,
     on_both,
+    on_mysql,
     with_and_without_rows,
 )
 from tests.support.apps.django_programs import mysql as mysql
@@ -426,3 +427,96 @@ def test_hooks_hear_of_each_task_of_a_workflow_once(program, outboxes):
         assert heard == [*"abcde"]
     """
     program(text, outboxes=outboxes)
+
+
+@pytest.mark.parametrize("vendor", [on_mysql])
+def test_a_commit_does_not_wait_for_the_rows_of_another_open_transaction(program):
+    program("""
+        from concurrent.futures import ThreadPoolExecutor
+
+        def request():
+            sql("SET innodb_lock_wait_timeout = 1")
+            with atomic():
+                client.enqueue_many(map(ship.bind, range(50)))
+            return rows()
+
+        with atomic(), ThreadPoolExecutor() as threads:
+            ship.enqueue("slow")
+            assert threads.submit(request).result() == 0
+    """)
+
+
+def test_bound_calls_with_transaction_false_are_sent_at_once(program):
+    program("""
+        from unittest.mock import patch
+
+        now = ship.using(transaction=False)
+        with raises(KeyError, ""), atomic():
+            client.enqueue(now.bind("a"))
+            client.enqueue_many(call for call in [now.bind("b"), (now.bind("c"),)])
+            client.enqueue_chain(Chain().then(now.bind("d")))
+            async_to_sync(default_async_client().enqueue_group)(Group().add(now.bind("e")))
+            with raises(InvalidTask, "all tasks of a call, or for none"):
+                client.enqueue_many([now.bind("f"), ship.bind("g")])
+            with patch.object(Client, "enqueue") as mock:
+                now.enqueue("mocked")
+            raise KeyError
+        assert (sent(), mock.call_count) == ([*"abcde"], 1)
+    """)
+
+
+def test_a_workers_client_joins_although_the_application_has_connected_its_own(program):
+    program("""
+        from chronosd.functions.default_client import use_worker_client
+
+        use_worker_client(of_worker := Client(sys.argv[1], namespace=sys.argv[2], timeout=60))
+        with atomic():
+            of_worker.enqueue(ship.bind("a"))
+            assert sent() == []
+    """)
+
+
+def test_a_coroutine_whose_transaction_has_just_ended_enqueues_at_once(program):
+    program("""
+        import asyncio, contextvars
+        from chronosd.contrib.django import project
+
+        async def leak():
+            return contextvars.copy_context()
+
+        outlived = async_to_sync(leak)()
+        project.is_awaited_in_transaction = lambda: True  # as it was a moment ago
+        asyncio.run(asyncio.to_thread(outlived.run, asyncio.run, ship.aenqueue("a")))
+        assert sent() == ["a"]
+    """)
+
+
+def test_a_workflow_of_functions_needs_no_redis(program):
+    program("""
+        with connect(down := Client(DOWN, namespace=sys.argv[2])), atomic():
+            down.enqueue_chain(chain("a")), down.enqueue_group(group("b"))
+        assert (relay().sent, sent()) == (2, ["a", "b"])
+    """)
+
+
+def test_the_id_of_a_merged_call_leads_to_its_task(program):
+    program("""
+        debounced = ship.using(debounce="1h", debounce_key="doc")
+        debounced.enqueue("a")
+        with atomic():
+            merged = debounced.enqueue("b")
+        with raises(ResultTimeout, "scheduled"):
+            async_to_sync(merged.aresult)(0)
+        assert next(client.watch(merged))[0] is State.SCHEDULED
+        assert (client.cancel(merged.id), sent("scheduled")) == (Cancellation.REMOVED, [])
+    """)
+
+
+def test_cancel_withdraws_every_waiting_row_of_an_id(program):
+    program("""
+        for name in "ab":
+            with crashing():
+                ship.using(task_id="reminder").enqueue(name)
+        client.cancel("reminder")
+        assert (relay().deleted, sent()) == (2, [])
+    """)
