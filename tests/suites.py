@@ -51,6 +51,7 @@ COSTLY = (
     "tests/broker/broker/tasks/test_single_form.py",
     "tests/broker/broker/workflows/",
     "tests/broker/client/test_client.py",
+    "tests/broker/client/test_notifier.py",
     "tests/broker/client/workflows/",
     "tests/broker/contrib/",
     "tests/broker/supervisor/",
