@@ -1,7 +1,9 @@
 """Waiters wake when their task is written. Their pauses are made endless, so only a write ends them."""
 
 import asyncio
+import gc
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -10,6 +12,7 @@ from chronosd import AsyncClient, Chain, Client, Group, ResultTimeout, State, Ta
 from chronosd.broker.commands import redis_command, send, send_all
 from chronosd.broker.connection import tracking
 from chronosd.client import notifier, polling
+from chronosd.client.status import read_state
 from tests.support.daemons import fork_server
 from tests.support.daemons.daemon import ROOT
 from tests.support.servers.monitor import Monitor
@@ -17,7 +20,7 @@ from tests.support.servers.notification_filter import NotificationFilter
 from tests.support.servers.plain_client import connect
 from tests.support.servers.sentinels import Sentinels
 from tests.support.servers.tls import CERTIFICATE, TlsEnd
-from tests.support.waiting import LONG_S, promptly, wait_until
+from tests.support.waiting import LONG_S, PROMPT_S, promptly, wait_until
 
 
 def run(client, *words):
@@ -56,7 +59,7 @@ def prove(client, queue="default"):
     def is_proved():
         wait_briefly(client, task)
         node = client.core.dispatcher.runner.node_of(key_of(client, task))
-        return any(one.connection.is_proved and one.node is node for one in listeners(client))
+        return any(one.node is node for one in listeners(client))
 
     wait_until(is_proved, what="a working connection")
 
@@ -131,7 +134,7 @@ def test_a_woken_waiter_reads_once(fresh_server, only_push, wait):
         with Monitor(fresh_server.url.removeprefix("unix://")) as seen:
             end(client, task)
             waiting.result(LONG_S)
-    assert [line.split('"')[1] for line in seen.sent if key_of(client, task) in line] == ["HSET", "EVALSHA"]
+    assert [line.split('"')[1] for line in seen.sent if key_of(client, task) in line] == ["HSET", "HMGET"]
 
 
 def test_waiting_threads_share_one_connection_and_start_no_thread(client, only_push, threads):
@@ -217,21 +220,71 @@ def test_a_waiter_survives_the_loss_of_its_tracking_connection(fresh_server, wai
         wait_until(lambda: "chronosd-waiter" not in str(redis.client_list()))
 
 
-@pytest.mark.parametrize("obstacle", ["proxy", "-client", "-set"])
+@pytest.mark.parametrize("obstacle", ["proxy", "-client", "-set", "-@scripting -@write"])
 def test_without_notifications_a_waiter_polls(fresh_server, monkeypatch, threads, obstacle):
     monkeypatch.setattr(notifier, "_SAFETY_S", (3600.0, 3600.0))
+    if obstacle == "proxy":
+        monkeypatch.setattr(tracking, "_SILENT_S", 0.2)
     with NotificationFilter(fresh_server.url) as proxy, Client(fresh_server.url, timeout=LONG_S) as writer:
-        run(writer, "ACL", "SETUSER", "reader", "on", ">secret", "~*", "+@all", *{obstacle} - {"proxy"})
+        run(
+            writer,
+            "ACL",
+            "SETUSER",
+            "reader",
+            "on",
+            ">secret",
+            "~*",
+            "+@all",
+            *obstacle.removeprefix("proxy").split(),
+        )
         url = proxy.url if obstacle == "proxy" else f"{fresh_server.url}?username=reader&password=secret"
         with Client(url, timeout=LONG_S) as client, promptly():
             waiting = threads.submit(client.result, task := writer.enqueue("job"), timeout=LONG_S)
-            tried = client.core.notifier
-            wait_until(
-                lambda: tracked(client) if obstacle == "proxy" else tried._connect_at and not tried._listeners
-            )
+            tried = client.core.notifier._connect_at
+            wait_until(lambda: tried and float("inf") not in tried.values(), what="the failed connection")
             end(writer, task)
-            assert waiting.result(LONG_S) is None
-            assert not any(one.connection.is_proved for one in listeners(client))
+            assert (waiting.result(LONG_S), listeners(client)) == (None, [])
+
+
+def test_many_event_loops_take_two_connections_and_closed_loops_keep_none(client):
+    prove(client)
+    task, loops = client.enqueue("job"), [asyncio.new_event_loop() for _ in range(3)]
+
+    def tracked_after_a_while(loop):
+        loop.run_until_complete(asyncio.sleep(0.02))
+        return tracked(client)
+
+    for loop, count in zip(loops, (1, 2, 2), strict=True):
+        waiting = loop.create_task(AsyncClient.sharing(client).result(task, timeout=LONG_S))
+        waiting._log_destroy_pending = False
+        wait_until(lambda loop=loop, count=count: tracked_after_a_while(loop) == count)
+    assert len(listeners(client)) == 2
+    for loop in loops:
+        loop.run_until_complete(client.core._batchers.pop(loop).aclose())
+        loop.close()
+    client.close()
+    assert listeners(client) == []
+
+
+def test_an_unclosed_client_keeps_no_connection_until_a_garbage_collection(redis_url, namespace):
+    client = Client(redis_url, namespace=namespace, timeout=LONG_S)
+    prove(client)
+    (listener,) = map(weakref.ref, listeners(client))
+    gc.disable()
+    try:
+        client.core.notifier._listeners.clear()
+        wait_until(lambda: listener() is None, timeout_s=PROMPT_S)
+    finally:
+        gc.enable()
+
+
+def test_a_pause_ends_although_the_clock_is_frozen(client, monkeypatch):
+    prove(client)
+    task, queue = client.enqueue("job"), client.core.namespace.queue("default")
+    pause = client.core.notifier.until_written(queue.probe, read_state(queue, task.id), State.PENDING, 0.05)
+    monkeypatch.setattr(notifier, "monotonic", lambda: 1e9)
+    pause.sleep(0.01)
+    assert not pause.is_woken
 
 
 def test_a_waiter_wakes_through_tls(redis_url, namespace, only_push, wait):
