@@ -520,3 +520,14 @@ def test_cancel_withdraws_every_waiting_row_of_an_id(program):
         client.cancel("reminder")
         assert (relay().deleted, sent()) == (2, [])
     """)
+
+
+def test_tasks_and_groups_keep_their_order_on_a_server_that_has_only_one_script(program, fresh_server):
+    program(f"""
+        connect(client := Client({fresh_server.url!r}, timeout=60))
+        inspector = Inspector.sharing(client)
+        client.enqueue_group(group("a"))
+        with atomic():
+            ship.enqueue("b"), client.enqueue_group(group("c")), ship.enqueue("d")
+        assert sent() == [*"abcd"]
+    """)
