@@ -11,6 +11,7 @@ import pytest
 from chronosd import AsyncClient, Chain, Client, Group, ResultTimeout, State, TaskFailed, TaskNotFound
 from chronosd.broker.commands import redis_command, send, send_all
 from chronosd.broker.connection import tracking
+from chronosd.broker.keys import Namespace
 from chronosd.client import notifier, polling
 from chronosd.client.status import read_state
 from tests.support.daemons import fork_server
@@ -202,7 +203,7 @@ def test_the_end_of_a_workflow_wakes_its_waiter(client, only_push, wait, size):
 def test_a_task_that_keeps_writing_is_read_no_more_often_than_by_polling():
     poller = polling.Poller(float("inf"), notifier=notifier.Notifier(None))
     poller.pace = polling.Pace(0.0, 3600.0, 3600.0)
-    queue, read = Client("redis://127.0.0.1:1").core.namespace.queue("q"), redis_command("HGET", "k", "state")
+    queue, read = Namespace("chronos").queue("q"), redis_command("HGET", "k", "state")
     pauses = [[step.sleeper is None for step in poller.pause_until_changed(queue, read, 1)] for _ in range(5)]
     assert pauses == [[False]] * 4 + [[True, False]]
 
