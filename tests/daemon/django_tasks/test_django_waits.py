@@ -40,6 +40,8 @@ TESTS = """
 import django
 django.setup()
 
+from dataclasses import replace
+
 from django.contrib.contenttypes.models import ContentType
 from django.db import transaction
 from django.tasks import default_task_backend
@@ -53,7 +55,7 @@ def test_inline(chronosd_inline):
     with transaction.atomic():
         ContentType.objects.create(model="row")
         for parent in (tasks.parent, tasks.async_parent, tasks.function):
-            info = chronosd_inline.enqueue(parent.bind())
+            info = chronosd_inline.enqueue(replace(parent.bind(), is_at_once=True))  # as transaction=False
             default_client().signal(info.id, "b", 2)
             assert chronosd_inline.result(info) == [3, 1]
         transaction.set_rollback(True)

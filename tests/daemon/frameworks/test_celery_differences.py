@@ -126,8 +126,9 @@ except AttributeError as error:
 def test_the_report_of_a_failure_has_the_traceback(app):
     evaluate(app, "bill.enqueue()")
 
-    def reports():
-        return [line for line in app.daemon.log_text().splitlines() if "app.tasks.bill failed with" in line]
+    def reports():  # the manual's own handler claims the records of this logger
+        text = (app.daemon.directory / "audit.log").read_text()
+        return text.split("app.tasks.bill failed with")[1:] if text.endswith("\n") else []
 
     (report,) = wait_until(reports)
     assert "ValueError: no total" in report
