@@ -247,24 +247,37 @@ def test_without_notifications_a_waiter_polls(fresh_server, monkeypatch, threads
             assert (waiting.result(LONG_S), listeners(client)) == (None, [])
 
 
-def test_many_event_loops_take_two_connections_and_closed_loops_keep_none(client):
-    prove(client)
-    task, loops = client.enqueue("job"), [asyncio.new_event_loop() for _ in range(3)]
+ABANDONED = """
+import asyncio, sys
+from chronosd import AsyncClient, Client, ResultTimeout
+from tests.broker.client.test_notifier import listeners, prove, tracked, tracking, wait_until
 
-    def tracked_after_a_while(loop):
-        loop.run_until_complete(asyncio.sleep(0.02))
-        return tracked(client)
-
-    for loop, count in zip(loops, (1, 2, 2), strict=True):
-        waiting = loop.create_task(AsyncClient.sharing(client).result(task, timeout=LONG_S))
-        waiting._log_destroy_pending = False
-        wait_until(lambda loop=loop, count=count: tracked_after_a_while(loop) == count)
+tracking._SILENT_S = 3600
+prove(client := Client(sys.argv[1], namespace=sys.argv[2], timeout=60))
+task, waiter, loops = client.enqueue("job"), AsyncClient.sharing(client), []
+for count in (1, 2):
+    loops.append(loop := asyncio.new_event_loop())
+    waiting = loop.create_task(waiter.result(task, timeout=3600))
+    wait_until(lambda: loop.run_until_complete(asyncio.sleep(0.02)) or tracked(client) == count)
+try:
+    asyncio.run(waiter.result(task, timeout=0.3))
+except ResultTimeout:
     assert len(listeners(client)) == 2
-    for loop in loops:
-        loop.run_until_complete(client.core._batchers.pop(loop).aclose())
-        loop.close()
-    client.close()
-    assert listeners(client) == []
+for loop in loops:
+    loop.close()
+client.close()
+assert listeners(client) == []
+"""
+
+
+def test_many_event_loops_take_two_connections_and_closed_loops_keep_none(redis_url, namespace):
+    run_program(ABANDONED, redis_url, namespace)  # its abandoned coroutines would raise in a later test
+
+
+def run_program(program, *args):
+    env = {"PYTHONPATH": str(ROOT)}
+    done = fork_server.run("-c", program, *args, cwd=ROOT, env=env, timeout_s=LONG_S)
+    assert done.returncode == 0, done.stderr
 
 
 def test_an_unclosed_client_keeps_no_connection_until_a_garbage_collection(redis_url, namespace):
@@ -359,7 +372,4 @@ assert [one.get() for one in waiting] == [None] * 20
 
 
 def test_waiters_wake_under_gevent_after_a_fork(redis_url, namespace):
-    done = fork_server.run(
-        "-c", PRELOADED, redis_url, namespace, cwd=ROOT, env={"PYTHONPATH": str(ROOT)}, timeout_s=LONG_S
-    )
-    assert done.returncode == 0, done.stderr
+    run_program(PRELOADED, redis_url, namespace)
