@@ -63,8 +63,8 @@ def _claims(handler: logging.Handler, level: int = logging.NOTSET) -> bool:
         return False
     if handler.level < logging.ERROR or isinstance(handler, StdlibHandler):
         return True
-    # A handler for errors, such as a pager or Django's `mail_admins`, is no log, and may reach nobody. But
-    # this log must not show what its formatter hides.
+    # A handler for errors, such as a pager or Django's `mail_admins`, is no log, and may have no reader.
+    # But this log must not show what its formatter hides.
     return level >= handler.level and has_custom_format(handler)
 
 
@@ -106,6 +106,7 @@ class _RootHandlers(list[logging.Handler]):
         return len(members)
 
     def __getitem__(self, index: Any) -> Any:
+        guards.end_listing()
         return (self._listed() if isinstance(index, slice) else super().copy() or [_fallback])[index]
 
     def __reversed__(self) -> Iterator[logging.Handler]:

@@ -22,6 +22,8 @@ class _Test(Enum):
 
 
 _locations: dict[_Test, str] = {}
+_masks_when_listed: list[object] = []
+"""The masks that `basic_handler` had at the last listing, which only a further mask explains."""
 
 
 def reset() -> None:
@@ -50,7 +52,20 @@ def note_count(handlers: list[logging.Handler], caller: FrameType) -> None:
 def note_listing(caller: FrameType) -> None:
     """Notes that ``caller`` has found `basic_handler` among the root logger's handlers."""
     if not _is_internal(caller) and _is_applications(caller):
+        end_listing()
         _note(_Test.LISTED, caller)
+        _masks_when_listed[:] = masks_of(basic_handler) if basic_handler else ()
+
+
+def end_listing() -> None:
+    """Notes a further access to the handlers, after which a mask no longer belongs to the last listing."""
+    is_unexplained = _is_listing_unexplained()
+    if (location := _locations.pop(_Test.LISTED, None)) and is_unexplained:
+        _locations.setdefault(_Test.SKIPPED, location)
+
+
+def _is_listing_unexplained() -> bool:
+    return basic_handler is not None and masks_of(basic_handler) == _masks_when_listed
 
 
 def note_skipped(caller: FrameType) -> None:
@@ -68,9 +83,16 @@ def notice(handler: logging.Handler, bypassed: logging.Handler | None, *, is_def
     if bypassed is not None:
         return f"(not stored, because your {type(bypassed).__name__} might mask this line)"
     for test, location in _locations.copy().items():
-        if (is_default or test is _Test.EMPTY) and (test is _Test.SKIPPED or not masks_of(handler)):
+        if _may_have_skipped(test, handler, is_default):
             return f"(not stored, because the conditional logging set-up at {location} might skip a mask)"
     return ""
+
+
+def _may_have_skipped(test: _Test, handler: logging.Handler, is_default: bool) -> bool:
+    if not is_default:  # a set-up that has found no handler may have added this one, with its mask
+        return test is _Test.EMPTY and not masks_of(handler)
+    # Any other filter or formatter of this handler may have nothing to do with the skipped mask.
+    return test is not _Test.LISTED or _is_listing_unexplained()
 
 
 def _note(test: _Test, caller: FrameType) -> None:

@@ -27,6 +27,13 @@ def mask_filter(record):
     record.msg = record.msg.replace("4242", "****")
     return True
 
+def tag(record):
+    return True
+
+def mask_if_no_stream():
+    if not any(isinstance(handler, logging.StreamHandler) for handler in root.handlers):
+        root.addHandler(file(Mask()))
+
 class Sender(logging.Handler):
     def emit(self, record):
         print(self.format(record), file=own, flush=True)
@@ -256,6 +263,11 @@ def test_a_line_that_has_bypassed_a_mask_is_not_stored(run, set_up, stored):
         "logging.debug('calls basicConfig'); logging.basicConfig(handlers=[file(Mask())])",
         "logging.basicConfig(); any(isinstance(one, logging.StreamHandler) for one in root.handlers)",
         "logging.basicConfig(); root.handlers[0].addFilter(lambda record: True); bank.hasHandlers()",
+        "root.handlers[0].addFilter(tag)\nif root.handlers: root.handlers[0].addFilter(mask_filter)",
+        "if root.handlers: root.handlers[0].addFilter(mask_filter)\nroot.handlers[0].addFilter(tag)",
+        "logging.basicConfig(); root.handlers[0].addFilter(tag); mask_if_no_stream()",
+        "logging.basicConfig(); mask_if_no_stream(); root.handlers[0].addFilter(tag)",
+        "logging.basicConfig(); mask_if_no_stream(); [h.addFilter(tag) for h in root.handlers]",
         "eval(compile('root.hasHandlers()', '/venv/site-packages/library.py', 'eval'))",
     ],
 )
