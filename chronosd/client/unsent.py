@@ -3,6 +3,7 @@
 Such a task must not raise TaskNotFound, which programs take for a task that has finished.
 """
 
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Literal, NamedTuple
@@ -10,11 +11,13 @@ from typing import Any, Literal, NamedTuple
 from chronosd import framework
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.client.core import Core
-from chronosd.client.status import WorkflowId, target_of
+from chronosd.client.status import TaskStatus, WorkflowId, target_of
 from chronosd.errors import TaskNotFound
 
 type Cancels = Literal["task", "workflow"] | None
 """What a call cancels, if it is a cancellation."""
+
+_RANDOM_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[48][0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
 
 
 class Unsent(NamedTuple):
@@ -29,6 +32,16 @@ class Unsent(NamedTuple):
 def uncommitted(task: WorkflowId, queue: str | None) -> Any:
     """Returns the task if it waits for the commit of this thread's Django transaction; otherwise None."""
     return framework.require().own_task(*target_of(task, queue)) if framework.transaction_depth() else None
+
+
+def may_be_unsent(status: TaskStatus[Any]) -> bool:
+    """Whether a task may be on its way although Redis has this status: none, or an earlier task's end.
+
+    An id that looks random is taken to be used only once, so that most ended tasks cost no query.
+    """
+    if status.state is None:
+        return not status.error
+    return status.done and not _RANDOM_ID.match(status.id)
 
 
 def reach[T](

@@ -255,7 +255,8 @@ def test_another_process_sees_and_withdraws_what_waits_for_the_relay(program):
         with crashing():
             workflow = client.enqueue_group(group("a", "b"))
         outbox._with_table.clear()  # this process has never enqueued
-        for any_id in (kept, undeclared, workflow, workflow.members[1]):
+        assert async_to_sync(aclient.status)("reminder").state is State.PENDING
+        for any_id in (kept, "reminder", undeclared, workflow, workflow.members[1]):
             status = client.status(any_id)
             assert (status.state, status.done) == (State.PENDING, False)
         for call in (client.result, client.progress, async_to_sync(aclient.result), client.workflow):
@@ -267,7 +268,7 @@ def test_another_process_sees_and_withdraws_what_waits_for_the_relay(program):
             client.cancel(kept, "another")
         done = [*map(client.cancel, (first, "reminder", undeclared)), async_to_sync(aclient.cancel)(second)]
         assert (done, client.cancel_workflow(workflow.id)) == ([Cancellation.REMOVED] * 4, 2)
-        assert client.status(first).done
+        assert client.status(first).done and client.status("reminder").state is State.COMPLETED
         with raises(TaskNotFound, ""):
             client.cancel(first)
         assert (relay().sent, rows(), sent()[-1]) == (1, 0, "kept")
