@@ -54,7 +54,7 @@ def notice_for(handler: logging.Handler, record: logging.LogRecord) -> str:
     """
     is_default = handler is guards.basic_handler
     other = bypassed(handler, record.levelno, [*handlers_of(record.name), _fallback]) if is_default else None
-    return guards.notice(handler, other, is_default=is_default)
+    return guards.notice(handler, record.name, other, is_default=is_default)
 
 
 def _claims(handler: logging.Handler, level: int = logging.NOTSET) -> bool:

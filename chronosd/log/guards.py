@@ -11,6 +11,8 @@ from types import FrameType
 
 from chronosd.log.masks import masks_of
 
+_NOTICE = "(not stored, because the conditional logging set-up at {} might skip a mask)"
+
 basic_handler: logging.Handler | None = None
 """The handler that ``basicConfig`` has created for the daemon's log or for a stream."""
 
@@ -22,6 +24,8 @@ class _Test(Enum):
 
 
 _locations: dict[_Test, str] = {}
+_library_tests: dict[str, str] = {}
+"""For each logger's name, the place where a library has found that it has no handler."""
 _masks_when_listed: list[object] = []
 """The masks that `basic_handler` had at the last listing, which only a further mask explains."""
 
@@ -31,19 +35,22 @@ def reset() -> None:
     global basic_handler
     basic_handler = None
     _locations.clear()
+    _library_tests.clear()
 
 
 def note_count(handlers: list[logging.Handler], caller: FrameType) -> None:
     """Notes that ``caller`` has asked for the number or the truth of the root logger's ``handlers``."""
     if caller.f_code is logging.Logger.hasHandlers.__code__:
-        is_about_root = caller.f_locals["self"] is logging.root
+        logger = caller.f_locals["self"]
         while caller.f_globals is vars(logging) and caller.f_back:  # a LoggerAdapter
             caller = caller.f_back
         if _is_applications(caller):
             if basic_handler in handlers:
                 note_skipped(caller)
             return
-        if not is_about_root:  # a library that only sets up its own logger
+        if logger is not logging.root:  # a library sets up its own logger, so other lines are not affected
+            if not handlers and not _is_internal(caller):
+                _library_tests.setdefault(logger.name, _location_of(caller))
             return
     if not handlers and not _is_internal(caller):
         _note(_Test.EMPTY, caller)
@@ -73,10 +80,11 @@ def note_skipped(caller: FrameType) -> None:
     _note(_Test.SKIPPED, caller)
 
 
-def notice(handler: logging.Handler, bypassed: logging.Handler | None, *, is_default: bool) -> str:
+def notice(handler: logging.Handler, name: str, bypassed: logging.Handler | None, *, is_default: bool) -> str:
     """Returns the text to store instead of a line that ``handler`` writes; empty if the line may be stored.
 
     Args:
+        name: the name of the record's logger.
         bypassed: another handler, whose mask the line has not passed.
         is_default: ``handler`` is the daemon's log, or `basic_handler`.
     """
@@ -84,7 +92,10 @@ def notice(handler: logging.Handler, bypassed: logging.Handler | None, *, is_def
         return f"(not stored, because your {type(bypassed).__name__} might mask this line)"
     for test, location in _locations.copy().items():
         if _may_have_skipped(test, handler, is_default):
-            return f"(not stored, because the conditional logging set-up at {location} might skip a mask)"
+            return _NOTICE.format(location)
+    for tested, location in _library_tests.copy().items():
+        if f"{name}.".startswith(f"{tested}."):
+            return _NOTICE.format(location)
     return ""
 
 
@@ -96,7 +107,11 @@ def _may_have_skipped(test: _Test, handler: logging.Handler, is_default: bool) -
 
 
 def _note(test: _Test, caller: FrameType) -> None:
-    _locations.setdefault(test, f"{os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}")
+    _locations.setdefault(test, _location_of(caller))
+
+
+def _location_of(frame: FrameType) -> str:
+    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
 def _is_internal(frame: FrameType) -> bool:

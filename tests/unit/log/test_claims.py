@@ -30,6 +30,9 @@ def mask_filter(record):
 def tag(record):
     return True
 
+def library(code):
+    exec(compile(code, "/venv/site-packages/library.py", "exec"), globals())
+
 def mask_if_no_stream():
     if not any(isinstance(handler, logging.StreamHandler) for handler in root.handlers):
         root.addHandler(file(Mask()))
@@ -269,6 +272,9 @@ def test_a_line_that_has_bypassed_a_mask_is_not_stored(run, set_up, stored):
         "logging.basicConfig(); mask_if_no_stream(); root.handlers[0].addFilter(tag)",
         "logging.basicConfig(); mask_if_no_stream(); [h.addFilter(tag) for h in root.handlers]",
         "eval(compile('root.hasHandlers()', '/venv/site-packages/library.py', 'eval'))",
+        "library('if bank.hasHandlers(): bank.addFilter(mask_filter)')",
+        "root.handlers[0].addFilter(mask_filter); library('bank.hasHandlers() or bank.addHandler(file())')",
+        "library('bank.hasHandlers() or bank.addHandler(file(Mask()))'); bank = bank.getChild('api')",
     ],
 )
 def test_a_line_is_logged_but_not_stored_if_a_test_may_have_skipped_its_mask(run, set_up):
@@ -285,7 +291,9 @@ def test_a_line_is_logged_but_not_stored_if_a_test_may_have_skipped_its_mask(run
         "logging.basicConfig(stream=own); root.handlers or logging.basicConfig(); logging.basicConfig()",
         "logging.basicConfig(); [root.removeHandler(one) for one in root.handlers]; root.addHandler(file())",
         "logging.basicConfig(stream=own, level='DEBUG')",
-        "eval(compile('bank.hasHandlers()', '/venv/site-packages/library.py', 'eval'))",
+        "library('logging.getLogger(\"ban\").hasHandlers()')",
+        "library('bank.getChild(\"api\").hasHandlers()')",
+        "logging.basicConfig(); library('bank.hasHandlers() or bank.addHandler(file())')",
     ],
 )
 def test_other_set_ups_store_their_lines_from_the_configured_level_up(run, set_up):
