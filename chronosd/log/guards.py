@@ -25,7 +25,7 @@ class _Test(Enum):
 
 _locations: dict[_Test, str] = {}
 _library_tests: dict[str, str] = {}
-"""For each logger's name, the place where a library has found that it has no handler."""
+"""For each top-level logger, the place where a library has found no handler for it or a child."""
 _masks_when_listed: list[object] = []
 """The masks that `basic_handler` had at the last listing, which only a further mask explains."""
 
@@ -48,9 +48,9 @@ def note_count(handlers: list[logging.Handler], caller: FrameType) -> None:
             if basic_handler in handlers:
                 note_skipped(caller)
             return
-        if logger is not logging.root:  # a library sets up its own logger, so other lines are not affected
+        if logger is not logging.root:  # a library sets up its own loggers, so other lines are not affected
             if not handlers and not _is_internal(caller):
-                _library_tests.setdefault(logger.name, _location_of(caller))
+                _library_tests.setdefault(logger.name.partition(".")[0], _location_of(caller))
             return
     if not handlers and not _is_internal(caller):
         _note(_Test.EMPTY, caller)
@@ -93,9 +93,8 @@ def notice(handler: logging.Handler, name: str, bypassed: logging.Handler | None
     for test, location in _locations.copy().items():
         if _may_have_skipped(test, handler, is_default):
             return _NOTICE.format(location)
-    for tested, location in _library_tests.copy().items():
-        if f"{name}.".startswith(f"{tested}."):
-            return _NOTICE.format(location)
+    if _library_tests and (tested_at := _library_tests.get(name.partition(".")[0])):
+        return _NOTICE.format(tested_at)
     return ""
 
 

@@ -273,6 +273,7 @@ def test_a_line_that_has_bypassed_a_mask_is_not_stored(run, set_up, stored):
         "logging.basicConfig(); mask_if_no_stream(); [h.addFilter(tag) for h in root.handlers]",
         "eval(compile('root.hasHandlers()', '/venv/site-packages/library.py', 'eval'))",
         "library('if bank.hasHandlers(): bank.addFilter(mask_filter)')",
+        "api = bank.getChild('api'); library('if api.hasHandlers(): bank.addFilter(mask_filter)')",
         "root.handlers[0].addFilter(mask_filter); library('bank.hasHandlers() or bank.addHandler(file())')",
         "library('bank.hasHandlers() or bank.addHandler(file(Mask()))'); bank = bank.getChild('api')",
     ],
@@ -292,7 +293,6 @@ def test_a_line_is_logged_but_not_stored_if_a_test_may_have_skipped_its_mask(run
         "logging.basicConfig(); [root.removeHandler(one) for one in root.handlers]; root.addHandler(file())",
         "logging.basicConfig(stream=own, level='DEBUG')",
         "library('logging.getLogger(\"ban\").hasHandlers()')",
-        "library('bank.getChild(\"api\").hasHandlers()')",
         "logging.basicConfig(); library('bank.hasHandlers() or bank.addHandler(file())')",
     ],
 )
