@@ -12,7 +12,8 @@ from chronosd import framework
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.client.core import Core
 from chronosd.client.status import TaskStatus, WorkflowId, target_of
-from chronosd.errors import TaskNotFound
+from chronosd.errors import TaskFailed, TaskNotFound
+from chronosd.task import FINAL_SETS
 
 type Cancels = Literal["task", "workflow"] | None
 """What a call cancels, if it is a cancellation."""
@@ -35,13 +36,13 @@ def uncommitted(task: WorkflowId, queue: str | None) -> Any:
 
 
 def may_be_unsent(status: TaskStatus[Any]) -> bool:
-    """Whether a task may be on its way although Redis has this status: none, or an earlier task's end.
+    """Whether a task may be on its way although Redis has this status: none, or an earlier task's end."""
+    return status.done and _may_be_reused(status.id) if status.state else not status.error
 
-    An id that looks random is taken to be used only once, so that most ended tasks cost no query.
-    """
-    if status.state is None:
-        return not status.error
-    return status.done and not _RANDOM_ID.match(status.id)
+
+def _may_be_reused(task_id: str) -> bool:
+    """An id that looks random is taken to be used only once, so that most ended tasks need no database."""
+    return not _RANDOM_ID.match(task_id)
 
 
 def reach[T](
@@ -50,15 +51,20 @@ def reach[T](
     queue: str | None,
     call: Callable[[Any, str | None], T],
     cancels: Cancels = None,
+    has_ended: Callable[[T], bool] = lambda _: False,
 ) -> T | Unsent:
     """Returns the result of ``call(task, queue)``, or else what a cancellation has withdrawn.
 
+    If ``has_ended`` is true for the result, or the task has failed, a new task may have taken its id.
     Raises the errors of ``call`` and of `chronosd.framework.Framework.reach_unsent`.
     """
 
-    def ask() -> Unsent:
+    def ask(is_known: bool = False) -> Unsent:
         project = framework.with_databases()
-        return project.reach_unsent(core, *target_of(task, queue), cancels) if project else Unsent()
+        if not project or not _is_worth_a_search(task, cancels, is_known):
+            return Unsent()
+        found: Unsent = project.reach_unsent(core, *target_of(task, queue), cancels, is_known)
+        return found
 
     if uncommitted(task, queue):  # an earlier task may have had its id
         return ask()
@@ -71,7 +77,10 @@ def reach[T](
             if unsent.sent_as:
                 return call(unsent.sent_as, target_of(task, queue)[1])
         raise
-    return unsent if _has_ended(result, cancels) and (unsent := ask()).withdrawn else result
+    except TaskFailed:
+        ask(is_known=True)
+        raise
+    return unsent if has_ended(result) and (unsent := ask(is_known=True)).withdrawn else result
 
 
 async def areach[T](
@@ -80,14 +89,17 @@ async def areach[T](
     queue: str | None,
     call: Callable[[Any, str | None], Awaitable[T]],
     cancels: Cancels = None,
+    has_ended: Callable[[T], bool] = lambda _: False,
 ) -> T | Unsent:
     """The async form of `reach`."""
     if not (project := framework.with_databases()):
         return await call(task, queue)
 
-    async def ask() -> Unsent:
-        found: Unsent = await project.in_own_thread(
-            project.reach_unsent, core, *target_of(task, queue), cancels
+    async def ask(is_known: bool = False) -> Unsent:
+        if not _is_worth_a_search(task, cancels, is_known):
+            return Unsent()
+        found: Unsent = await project.look_up(
+            project.reach_unsent, core, *target_of(task, queue), cancels, is_known
         )
         return found
 
@@ -100,9 +112,22 @@ async def areach[T](
             if unsent.sent_as:
                 return await call(unsent.sent_as, target_of(task, queue)[1])
         raise
-    return unsent if _has_ended(result, cancels) and (unsent := await ask()).withdrawn else result
+    except TaskFailed:
+        await ask(is_known=True)
+        raise
+    return unsent if has_ended(result) and (unsent := await ask(is_known=True)).withdrawn else result
 
 
-def _has_ended(result: Any, cancels: Cancels) -> bool:
-    """Whether a cancellation has found an ended task, whose id a new task may have taken."""
-    return cancels == "task" and result.done is Cancellation.ENDED
+def _is_worth_a_search(task: WorkflowId, cancels: Cancels, is_known: bool) -> bool:
+    return not is_known or cancels is not None or _may_be_reused(target_of(task, None)[0])
+
+
+def cancel_found_ended(result: Any) -> bool:
+    """Whether a cancellation has found an ended task."""
+    return result.done is Cancellation.ENDED
+
+
+def watch_found_ended(result: Any) -> bool:
+    """Whether a watch, given as its first state and progress and its further changes, finds an ended task."""
+    (state, _), _ = result
+    return state in FINAL_SETS

@@ -241,6 +241,62 @@ def test_a_debounce_key_has_a_row_and_keeps_the_arguments_of_the_last_commit(pro
 
 
 @on_both
+def test_an_ended_task_does_not_answer_for_the_row_that_has_its_id(program):
+    program(
+        """
+        aclient = default_async_client()
+        calls = client.result, client.progress, async_to_sync(aclient.result), async_to_sync(aclient.progress)
+        for task_id, state in (
+            ("reminder", State.COMPLETED),
+            ("failed", State.ARCHIVED),
+        ):
+            ship.using(task_id=task_id).enqueue("ended")
+            redis("HSET", client.core.namespace.queue("default").task(task_id), "state", int(state))
+            with crashing():
+                ship.using(task_id=task_id).enqueue("again")
+            for status in (client.status, async_to_sync(aclient.status)):
+                assert status(task_id).state is State.PENDING
+            for call in calls:
+                with raises(BrokerUnavailable, "in the outbox"):
+                    call(task_id)
+            client.cancel(task_id)
+            assert next(client.watch(task_id))[0] is state
+        assert client.result("reminder") is None
+        with raises(TaskFailed, ""):
+            client.result("failed")
+    """,
+        "from chronosd import TaskFailed",
+    )
+
+
+@on_both
+def test_the_search_of_the_outbox_closes_only_a_connection_that_it_has_opened(program):
+    program("""
+        connection.close()
+        assert client.status("absent").state is None and connection.connection is None
+        connection.ensure_connection()
+        assert client.status("absent").state is None and connection.connection is not None
+    """)
+
+
+def test_a_sync_view_under_asgi_may_search_the_outbox_from_its_own_event_loop(program):
+    program("""
+        import asyncio
+        from asgiref.sync import sync_to_async
+
+        with crashing():
+            kept, cancelled = ship.enqueue("kept").id, ship.enqueue("cancelled").id
+
+        async def ask():
+            aclient = default_async_client()
+            return (await aclient.status(kept)).state, await aclient.cancel(cancelled)
+
+        view = sync_to_async(lambda: asyncio.run(ask()))
+        assert asyncio.run(view()) == (State.PENDING, Cancellation.REMOVED)
+    """)
+
+
+@on_both
 def test_another_process_sees_and_withdraws_what_waits_for_the_relay(program):
     program("""
         from chronosd.contrib.django import enqueue_on_commit, outbox
