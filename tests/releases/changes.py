@@ -15,6 +15,7 @@ class Change(NamedTuple):
 CHANGES = (
     Change("have an outbox table on PostgreSQL or SQLite"),
     Change("call the default client, `task.client` or `aenqueue` inside Django's `atomic`"),
+    Change("count a view's queries, with an outbox table"),
     Change("enqueue inside `atomic` without an outbox table, or with several open databases"),
     Change("keep an ORM object, or a scoped session's `info` or `bind`, for later tasks"),
     Change("use a `scoped_session` or `async_scoped_session` in async handlers"),
@@ -22,6 +23,7 @@ CHANGES = (
     Change("catch a step's error, run another step, and then have plain code that can fail twice"),
     Change("pass or return SQLModel table rows"),
     Change("have a logging handler, and want its lines in the daemon's log too"),
+    Change("use a library that calls `hasHandlers()`"),
     Change("test `root.handlers`, or call `hasHandlers()` after `basicConfig`"),
     Change("have a custom formatter on a handler whose lines are not stored, such as a pager's"),
     Change("call `basicConfig` with `level` or `stream`, or before your own set-up"),
