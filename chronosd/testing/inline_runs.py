@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from chronosd.broker.tasks.cancel import CANCELLED
 from chronosd.broker.tasks.finish import EXPIRED
+from chronosd.broker.tasks.output import KEPT_S
+from chronosd.broker.tasks.steps import OUTPUT_NOTE
 from chronosd.broker.tasks.workflow import is_followed
 from chronosd.config.command_line import command
 from chronosd.config.paths import find_config
@@ -133,6 +135,8 @@ class InlineRuns:
         # a cancelled task has finished its clean-up, which is not an error
         if record.outcome is outcomes.CANCELLED:
             record._ended_by, record.outcome = CANCELLED, outcomes.CLEANS_UP
+        if isinstance(record.outcome, outcomes.Succeeded) and OUTPUT_NOTE in record._fields:
+            record.retention = max(record.retention, KEPT_S)
         if isinstance(record.outcome, Sleeping):
             self._recorder.waits.put_to_sleep(record, record.outcome)
         if (

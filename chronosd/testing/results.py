@@ -2,19 +2,22 @@
 
 import math
 import time
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
 from typing import Any
 
 from chronosd.broker.admin.facts import TaskDetails
+from chronosd.broker.commands import Attempts
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.cancel import CANCELLED
+from chronosd.broker.tasks.output import Position, stored_output
 from chronosd.broker.tasks.steps import Progress
 from chronosd.broker.workflows.status import (
     checked_workflow_id,
     workflow_id,
 )
 from chronosd.broker.workflows.status_from_record import Reading
+from chronosd.client.follower import Batch, batch_of
 from chronosd.client.status import (
     TaskStatus,
     WorkflowId,
@@ -33,6 +36,7 @@ from chronosd.testing.recorded import (
     state_of,
 )
 from chronosd.testing.task_list import TaskList
+from chronosd.testing.waits import without_requests
 from chronosd.testing.workflows import Workflows
 
 
@@ -92,6 +96,10 @@ class RecordedResults:
         record = self._tasks.find(task, queue)
         return state_of(record), record.progress
 
+    def fields(self, task: WorkflowId, queue: str | None) -> Mapping[str, bytes]:
+        """Returns what a task's attempts have stored; nothing if its workflow has yet to enqueue it."""
+        return {} if self._derived_status(task) else self._tasks.find(task, queue)._fields
+
     def status(self, task: WorkflowId, queue: str | None, type_: Any, kind: str | None) -> TaskStatus[Any]:
         task_id, queue = target_of(task, queue)
         if derived := self._derived_status(task_id):
@@ -116,3 +124,25 @@ class RecordedResults:
             fields = {**record._fields, **record._after_sleep, Field.STATE: b"%d" % state}
             return replace(status, waits=TaskDetails.of_sleeping(fields, record._due_at).waits)
         return replace(status, error=last_error(record) or None)
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedFollower:
+    """Reads a recorded task's output without waiting. It implements `chronosd.client.follower.Follows`."""
+
+    results: RecordedResults
+    task: WorkflowId
+    queue: str | None
+    kind: str | None
+    result: Callable[[], object]
+    """Raises the error of a task that has not succeeded."""
+
+    def next_batch(self, position: Position, heard_at: float, until: float) -> Attempts[Batch]:
+        status = self.results.status(self.task, self.queue, None, self.kind)
+        if status.state is None:
+            raise TaskNotFound(f"no task {status.id!r} was enqueued and kept")
+        head, pages = stored_output(self.results.fields(self.task, self.queue))
+        batch = batch_of(status.id, status.state, position, head, pages[position.page :])
+        if batch.pieces == [] and not batch.is_last:
+            self.result()
+        return without_requests(batch)

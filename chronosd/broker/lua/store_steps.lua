@@ -1,4 +1,4 @@
--- Purpose  Stores step results, step errors, cursors and progress in the hashes of running tasks, for later attempts.
+-- Purpose  Stores step results, step errors, cursors, progress and output in the hashes of running tasks.
 -- KEYS     1 stream (stream)
 -- ARGV     1 group  2 task key prefix
 --          then per task: entry, id, n, and n times: hash field, value

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.timeout(600)
 PROGRAM = """
 import asyncio
 import time
-from collections.abc import Awaitable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Generator, Iterator
 from typing import Any, Literal, assert_type
 from uuid import uuid4
 from zoneinfo import ZoneInfo
@@ -44,6 +44,42 @@ async def clean() -> None: ...
 
 @handler
 def anything() -> Any: ...
+
+@handler
+async def answer(question: str) -> AsyncIterator[str]:
+    yield question
+
+@handler(queue="mail")
+async def numbers() -> AsyncGenerator[int]:
+    yield 1
+
+@handler(queue="mail")
+def lines() -> Iterator[bytes]:
+    yield b""
+
+@handler
+def rows() -> Generator[list[int], None, float]:
+    yield [1]
+    return 1.0
+
+async def streams() -> None:
+    for text in answer.enqueue("q").stream(after="0", timeout="1m", on_restart=[1].clear):
+        assert_type(text, str)
+    async for number in numbers.stream("id"):
+        assert_type(number, int)
+    assert_type(answer("q"), AsyncIterator[str])
+    assert_type(answer.enqueue("q").result(), None)
+    assert_type(lines.using(delay=1).enqueue().stream(), chronosd.Stream[bytes])
+    assert_type((await rows.aenqueue()).stream(), chronosd.Stream[list[int]])
+    assert_type(rows.enqueue().result(), float)
+    assert_type(welcome.stream("id"), chronosd.Stream[Any])
+    assert_type(anything.enqueue().result(), Any)
+    assert_type(default_client().stream("id", type=int), chronosd.Stream[int])
+    assert_type(AsyncClient().stream("id"), chronosd.Stream[Any])
+    assert_type(answer.stream("id").asse(), AsyncIterator[str])
+    answer.enqueue(1)  # wrong
+    answer.stream("id", afterr="0")  # wrong
+    answer.stream("id", after=0)  # wrong
 
 def takes_clients(sync: Client, aio: AsyncClient) -> None: ...
 

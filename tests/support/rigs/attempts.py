@@ -30,6 +30,9 @@ class Attempts:
     async def store(self, field, value):
         self.fields[field] = value
 
+    def store_changes(self, take, within_s):
+        self.store_soon(take(), within_s)
+
     def store_soon(self, fields, within_s):
         self.fields.update(fields)
 

@@ -7,6 +7,7 @@ import inspect
 import pickle
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from datetime import date
 from zoneinfo import ZoneInfo
 
@@ -132,7 +133,7 @@ def test_a_wrong_option_is_refused_at_import(options, problem):
         (handler("f"), lambda *ids: None, "take a list"),
         (handler("f"), lambda a, /: None, "positional-only"),
         (handler("f"), lambda self, a: None, "current_task"),
-        (handler("f"), lambda: (yield), "generator"),
+        (handler("f"), contextmanager(lambda: (yield)), "cover only the creation of the generator"),
         (handler("f"), date, "class"),
         (handler("f", every=1), lambda a: None, "missing argument 'a'"),
     ],

@@ -16,6 +16,7 @@ from chronosd.handlers.loading.load import Handler, make_handler
 from chronosd.handlers.outcome import Rejected, from_exception
 from chronosd.handlers.signature import args_type, is_async
 from chronosd.task import Task
+from chronosd.testing import run
 
 if typing.TYPE_CHECKING:
     from decimal import Decimal as OnlyForTypeCheckers
@@ -169,14 +170,25 @@ class GeneratorCallable:
 
 
 @pytest.mark.parametrize(
+    ("func", "is_async"),
+    [
+        (generator, False),
+        (async_generator, True),
+        (functools.partial(generator), False),
+        (functools.partial(async_generator), True),
+        (GeneratorCallable(), False),
+    ],
+)
+def test_any_form_of_a_generator_can_be_a_handler(func: Any, is_async: bool) -> None:
+    assert make_handler("kind", func).is_async is is_async
+    assert run(func).output == [1]
+
+
+@pytest.mark.parametrize(
     ("func", "sentence"),
     [
-        (generator, "is a generator function"),
-        (async_generator, "is an async generator function"),
-        (functools.partial(generator), "is a generator function"),
-        (wrapping(async_generator), "is an async generator function"),
-        (contextlib.contextmanager(generator), "is a generator function"),
-        (GeneratorCallable(), "is a generator function"),
+        (wrapping(async_generator), "yields, but has a decorator that does not"),
+        (contextlib.contextmanager(generator), "yields, but has a decorator that does not"),
         (AsyncCallable, "is a class"),
         (Welcome, "is a class"),
         (5, "must be a function (got int)"),

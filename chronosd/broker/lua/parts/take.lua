@@ -30,8 +30,9 @@ local function with_steps(key, msg)
   local fields = redis.call('HGETALL', key)
   budget = budget - #msg
   for f = 1, #fields, 2 do
-    if fields[f] == 'cursor' or fields[f] == 'cursor_types' or string.sub(fields[f], 1, 5) == 'step:' then
-      found[k + 1], found[k + 2] = fields[f], fields[f + 1]
+    local name = fields[f]
+    if string.find(name, '^step:') or string.find(name, '^out:') or name == 'cursor' or name == 'cursor_types' then
+      found[k + 1], found[k + 2] = name, fields[f + 1]
       k = k + 2
       budget = budget - #fields[f + 1]
     end

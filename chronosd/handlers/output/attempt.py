@@ -1,0 +1,270 @@
+"""The output of a task, as one attempt builds it. The package's docstring has the rules."""
+
+import threading
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Mapping
+from typing import Any, Final
+
+import orjson
+
+from chronosd.broker.keys import Field
+from chronosd.broker.tasks.output import SPARE_FIELD, Head, stored_output
+from chronosd.broker.tasks.steps import OUTPUT_NOTE, is_result_field
+from chronosd.errors import SkipRetry
+from chronosd.handlers.outcome import safe_str
+from chronosd.handlers.output.log import CHECKPOINT, CURSOR, CURSOR_SET, CURSOR_USED, Entry, Log, entries_in
+from chronosd.values.round_trip import encode_as
+
+MAX_BYTES: Final = 4 << 20
+"""The maximum size of a task's output, unless ``max_payload`` is larger."""
+
+_GAP_S: Final = 0.02
+"""The shortest interval between the writes that new pieces cause."""
+
+type Schedule = Callable[[Callable[[], Mapping[str, bytes]], float], None]
+"""Arranges that the hash fields which a function returns are stored within a number of seconds."""
+
+
+class _Replay:
+    """The version of the output that an attempt holds back, and the stored pieces that it has yet to repeat.
+
+    Plain pieces may differ in a replay, as by a timestamp. So in a sequential handler, only their number
+    after each step is compared. With concurrency, their order is open, and so their content is compared
+    instead.
+    """
+
+    def __init__(self, stored: list[Entry], *, is_concurrent: bool) -> None:
+        self.entries: list[Entry] = []
+        self.has_cursor = Entry(CURSOR_USED) in stored
+        self._is_concurrent = is_concurrent
+        self._missing = Counter(self._key(entry) for entry in stored if entry.is_piece)
+
+    def _key(self, entry: Entry) -> Hashable:
+        return entry if entry.steps else entry.raw if self._is_concurrent else entry.after
+
+    def repeats(self, entry: Entry) -> bool:
+        """Returns whether a piece repeats a stored one, which then no longer counts as missing."""
+        if is_missing := self._missing[key := self._key(entry)] > 0:
+            self._missing[key] -= 1
+        return is_missing
+
+    def withdraw(self, step: str) -> None:
+        """Forgets the pieces of a step's earlier call."""
+        self.entries = [entry for entry in self.entries if not entry.is_from(step)]
+        for key in [key for key in self._missing if isinstance(key, Entry) and key.is_from(step)]:
+            del self._missing[key]
+
+    def differs(self, new: Entry | None) -> bool:
+        """Whether the attempt has left the stored version, if it now ends its replay with a ``new`` piece."""
+        is_surplus = new is not None and not self._is_concurrent and self._key(new) in self._missing
+        return is_surplus or self._missing.total() > 0
+
+
+class Output:
+    """The output of a task, as its current attempt builds it. Any thread may use it.
+
+    Args:
+        fields: the fields of the task's hash that earlier attempts have stored.
+        schedule: None keeps the output only in memory, for tests.
+    """
+
+    def __init__(self, fields: Mapping[str, bytes], schedule: Schedule | None) -> None:
+        self.piece_type: Any = Any
+        self.thread = threading.get_ident()
+        """The thread that counts as a sync handler's own."""
+        self._schedule, self._lock = schedule, threading.RLock()
+        head, pages = stored_output(fields)
+        stored = entries_in(pages)
+        self._log, self._stored_pages = Log(stored), len(pages)
+        self._first_changed = len(pages)
+        is_intact = (self._log.pieces, self._log.checksum) == (head.pieces, head.checksum)
+        is_resumed = Field.CURSOR in fields or any(map(is_result_field, fields))
+        is_damaged = is_resumed and (head.is_damaged or not is_intact)
+        self._head = Head(is_damaged=is_damaged, is_concurrent=head.is_concurrent)
+        kept = _up_to_checkpoint(stored)
+        if kept != stored or self._log.pages != pages:
+            self._replace(kept)
+        self._replay = _Replay(kept, is_concurrent=head.is_concurrent) if self._log.pieces else None
+
+        spare = entries_in([fields.get(SPARE_FIELD)] if OUTPUT_NOTE in fields else [])
+        self._earlier = dict(enumerate(entry for entry in kept + spare if entry.steps))
+        """The pieces of earlier attempts' steps that this attempt has not reached, keyed by their order."""
+        self._first_spare = len(self._earlier) - len(spare)
+        self._by_step: defaultdict[str, list[int]] = defaultdict(list)
+        for number, entry in self._earlier.items():
+            for step in entry.steps:
+                self._by_step[step].append(number)
+        self._has_new_spare = SPARE_FIELD in fields
+        self._emitters = {entry.steps[-1] for entry in self._earlier.values()}
+        self._called: set[str] = set()
+        self._with_next_write: dict[str, bytes] = {}
+        self._marked: set[bytes] = {CHECKPOINT, CURSOR_SET}
+        """The marks that need no repetition, because no piece has followed them."""
+        self._is_scheduled, self._written_at = False, 0.0
+        self._write_soon()
+
+    @property
+    def pieces(self) -> list[bytes]:
+        """The JSON of all pieces that readers get."""
+        return [entry.raw for entry in entries_in(self._log.pages) if entry.is_piece]
+
+    def emit(self, value: Any, steps: tuple[str, ...], after: str, is_beside: bool, max_payload: int) -> None:
+        """Adds a piece. Raises SkipRetry if it is not JSON, or if the output would be too large.
+
+        Args:
+            steps, after: as in `Entry`.
+            is_beside: other code of the handler may be running, as in another branch.
+        """
+        max_bytes = max(max_payload, MAX_BYTES)
+        entry = Entry(self._encoded(value, max_bytes), steps, "" if steps else after)
+        with self._lock:
+            if is_beside and not steps and not self._head.is_concurrent:
+                self._head = self._head._replace(is_concurrent=True)
+                self._end_replay(entry)
+            if self._replay is not None and steps and is_beside and steps[0] not in self._by_step:
+                self._replay.entries.append(entry)  # it is new in both versions, while other branches replay
+            elif self._replay is not None and not steps and self._holds(entry):
+                return
+            else:
+                self._end_replay(entry)
+            if self._log.size + len(entry.raw) > max_bytes:
+                raise SkipRetry(f"the output exceeds {max_bytes} bytes; emit less, or raise max_payload")
+            self._emitters.update(steps[-1:])
+            self._append(entry)
+
+    def _encoded(self, value: Any, max_bytes: int) -> bytes:
+        try:
+            if type(value) is str and self.piece_type in (str, Any):
+                return orjson.dumps(value)
+            return encode_as(self.piece_type, value, "piece", max_bytes)
+        except Exception as error:  # the application's serialisers may raise anything
+            raise SkipRetry(f"the output cannot be stored: {safe_str(error)}") from error
+
+    def note_call(self, step: str) -> None:
+        """Withdraws the pieces of a step's earlier call, because its function is about to be called."""
+        with self._lock:
+            self._called.add(step)
+            if step not in self._emitters:
+                return
+            self._emitters.remove(step)
+            self._take(step, lambda entry: entry.is_from(step))
+            if self._replay is not None:
+                self._replay.withdraw(step)
+            self._replace([entry for entry in entries_in(self._log.pages) if not entry.is_from(step)])
+            self._write_soon()
+
+    def note_end(self, step: str, *, has_result: bool) -> None:
+        """Adds the stored pieces of a step or wait that was replayed. A result is a checkpoint."""
+        with self._lock:
+            if step not in self._called:
+                self._repeat(step)
+            if has_result:
+                self.mark_checkpoint()
+
+    def mark_checkpoint(self) -> None:
+        """Keeps the pieces so far for the next attempt."""
+        with self._lock:
+            self._mark(CHECKPOINT)
+
+    def note_cursor(self, fields: Mapping[str, bytes] | None = None) -> None:
+        """Notes a read of the cursor, or stores the ``fields`` of a new cursor together with the pieces."""
+        with self._lock:
+            if CURSOR not in self._called:
+                self._called.add(CURSOR)
+                if self._replay is not None:
+                    self._replay.entries.append(Entry(CURSOR_USED))
+                if self._replay is None or not self._replay.has_cursor:
+                    self._append(Entry(CURSOR_USED))
+                if fields is None:
+                    self._repeat(CURSOR)
+            if fields is not None:
+                self._end_replay()
+                self._take(CURSOR)  # a loop that has not read the cursor has begun anew
+                self._mark(CURSOR_SET)
+                self._with_next_write |= fields
+                self._write_soon()
+
+    def finish(self) -> None:
+        """Completes the output of a handler that has returned."""
+        with self._lock:
+            self._end_replay()
+            self._has_new_spare |= bool(self._earlier)
+            self._earlier.clear()
+            self._head = self._head._replace(is_final=True)
+            self._first_changed = 0  # restores any write that a failover has lost
+            self._write_soon()
+
+    def _repeat(self, step: str) -> None:
+        for entry in self._take(step):
+            if not self._holds(entry):
+                self._end_replay(differs=True)
+                self._append(entry)
+
+    def _holds(self, entry: Entry) -> bool:
+        """Adds a piece to the version that is held back, if it repeats a stored piece."""
+        if self._replay is None or not self._replay.repeats(entry):
+            return False
+        self._replay.entries.append(entry)
+        self._marked.clear()
+        return True
+
+    def _take(self, step: str, is_wanted: Callable[[Entry], bool] = bool) -> list[Entry]:
+        """Removes and returns the earlier pieces within a step."""
+        numbers = self._by_step.get(step, ())
+        wanted = [n for n in numbers if n in self._earlier and is_wanted(self._earlier[n])]
+        self._has_new_spare |= bool(wanted) and wanted[-1] >= self._first_spare
+        return [*map(self._earlier.pop, wanted)]
+
+    def _end_replay(self, new: Entry | None = None, *, differs: bool = False) -> None:
+        """Continues the stored version of the output, or publishes this attempt's version."""
+        replay, self._replay = self._replay, None
+        if replay is not None and (differs or replay.differs(new)):
+            self._replace(replay.entries)
+            self._first_spare, self._has_new_spare = 0, self._has_new_spare or bool(self._earlier)
+            self._write_soon()
+
+    def _replace(self, entries: list[Entry]) -> None:
+        self._log, self._first_changed = Log(entries), 0
+
+    def _mark(self, mark: bytes) -> None:
+        if mark in self._marked:
+            return
+        if self._replay is None:
+            self._append(Entry(mark))
+        else:
+            self._replay.entries.append(Entry(mark))
+        self._marked.add(mark)
+
+    def _append(self, entry: Entry) -> None:
+        self._log.append(entry)
+        self._first_changed = min(self._first_changed, len(self._log.pages) - 1)
+        if entry.is_piece:
+            self._marked.clear()
+        self._write_soon()
+
+    def _write_soon(self) -> None:
+        if not self._is_scheduled and self._schedule is not None:
+            self._is_scheduled = True
+            self._schedule(self._take_changes, max(self._written_at + _GAP_S - time.monotonic(), 0.0))
+
+    def _take_changes(self) -> dict[str, bytes]:
+        """Returns the hash fields that have changed since the last call. They must be stored together."""
+        with self._lock:
+            log, fields, self._with_next_write = self._log, self._with_next_write, {}
+            fields |= log.fields(self._first_changed, max(len(log.pages), self._stored_pages))
+            head = self._head._replace(pages=len(log.pages), pieces=log.pieces, checksum=log.checksum)
+            fields[OUTPUT_NOTE] = head.encode()
+            if self._has_new_spare:
+                spare = Log(entry for n, entry in self._earlier.items() if n >= self._first_spare)
+                fields[SPARE_FIELD] = b"".join(page.lstrip(b"0123456789 ") for page in spare.pages)
+            self._first_changed = self._stored_pages = len(log.pages)
+            self._has_new_spare = self._is_scheduled = False
+            self._written_at = time.monotonic() if log.pieces else 0.0
+            return fields
+
+
+def _up_to_checkpoint(entries: list[Entry]) -> list[Entry]:
+    """Removes the plain pieces after the last checkpoint."""
+    end = max((n for n, entry in enumerate(entries) if entry.raw in (CHECKPOINT, CURSOR_SET)), default=-1)
+    return [entry for n, entry in enumerate(entries) if n <= end or entry.steps]
