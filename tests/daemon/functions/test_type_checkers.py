@@ -68,10 +68,10 @@ async def streams() -> None:
     async for number in numbers.stream("id"):
         assert_type(number, int)
     assert_type(answer("q"), AsyncIterator[str])
-    assert_type(answer.enqueue("q").result(), None)
     assert_type(lines.using(delay=1).enqueue().stream(), chronosd.Stream[bytes])
     assert_type((await rows.aenqueue()).stream(), chronosd.Stream[list[int]])
     assert_type(rows.enqueue().result(), float)
+    assert_type(await rows.enqueue().aresult(), float)
     assert_type(welcome.stream("id"), chronosd.Stream[Any])
     assert_type(anything.enqueue().result(), Any)
     assert_type(default_client().stream("id", type=int), chronosd.Stream[int])
