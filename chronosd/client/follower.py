@@ -15,7 +15,7 @@ from chronosd.client.polling import Pace, Poller
 from chronosd.client.results import not_found, wait_for_result
 from chronosd.client.settings import ClientSettings
 from chronosd.client.status import WorkflowId, find_task, queues_named, read_state, read_status, target_of
-from chronosd.errors import ResultTimeout, TaskNotFound
+from chronosd.errors import ResultTimeout, TaskFailed, TaskNotFound
 from chronosd.task import FINAL_SETS, State
 
 _PAGES: Final = (3, 256)
@@ -115,6 +115,9 @@ class Follower:
         elif status.done:
             yield from self._raise_failure()
             raise self._gone()
+        elif status.error:
+            why = f"task {self._id!r} is not enqueued, because an earlier task has failed: {status.error}"
+            raise TaskFailed(why, task_id=self._id, error=status.error)
         return found is not None
 
     def _read(self, queue: QueueKeys, *pages: str) -> Command[Any]:

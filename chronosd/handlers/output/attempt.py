@@ -181,8 +181,8 @@ class Output:
             if fields is not None:
                 self._end_replay()
                 self._take(CURSOR)  # a loop that has not read the cursor has begun anew
-                self._mark(CURSOR_SET)
                 self._with_next_write |= fields
+                self._mark(CURSOR_SET)
                 self._write_soon()
 
     def finish(self) -> None:
@@ -267,4 +267,4 @@ class Output:
 def _up_to_checkpoint(entries: list[Entry]) -> list[Entry]:
     """Removes the plain pieces after the last checkpoint."""
     end = max((n for n, entry in enumerate(entries) if entry.raw in (CHECKPOINT, CURSOR_SET)), default=-1)
-    return [entry for n, entry in enumerate(entries) if n <= end or entry.steps]
+    return [entry for n, entry in enumerate(entries) if n <= end or entry.steps or not entry.is_piece]

@@ -9,7 +9,7 @@ from datetime import date
 
 import orjson
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from chronosd import MessageError, SkipRetry
@@ -25,9 +25,27 @@ class Followed(Attempts):
     def __init__(self, func):
         super().__init__(func)
         self.seen, self.restarts, self.position = [], 0, Position()
-        self.writes_left = float("inf")
+        self.writes_left, self._takes = float("inf"), []
+
+    def _next_task(self):
+        task = super()._next_task()
+        emit = task.stored.emit
+        task.stored.emit = lambda value: emit(value) or self._flush()
+        self._flush()
+        return task
+
+    def store_changes(self, take, within_s):
+        self._takes.append(take)  # a worker cannot take the changes before the caller has released its lock
+
+    def _flush(self):
+        while self._takes:
+            self._write(self._takes.pop()())
 
     def store_soon(self, fields, within_s):
+        self._flush()
+        self._write(fields)
+
+    def _write(self, fields):
         self.writes_left -= 1
         if self.writes_left >= 0:
             self.fields.update(fields)
@@ -40,6 +58,7 @@ class Followed(Attempts):
         self.store_from_thread(field, value)
 
     def _ended(self, outcome):
+        self._flush()
         return super()._ended(outcome) if self.writes_left >= 0 else None
 
     def killed_after(self, writes):
@@ -384,6 +403,8 @@ def followed(parts, kills):
 
 
 @settings(deadline=None)
+@example([], ("loop", [("emit", 1), ("sleep", None)]), [], [])
+@example([], ("loop", [("step", [("step", [])]), ("step", [("emit", 2), ("emit", 3)])]), [], [8, 2])
 @given(st.lists(PARTS, max_size=3), LOOP, st.lists(PARTS, max_size=3), KILLS)
 def test_kills_change_nothing_in_the_output_of_a_sequential_handler(before, loop, after, kills):
     parts = [*before, loop, *after]

@@ -1,0 +1,125 @@
+"""Durable streaming tasks keep their exact output while their workers are killed at random."""
+
+import asyncio
+import os
+import random
+import signal
+from contextlib import suppress
+
+import pytest
+
+from chronosd import AsyncClient
+from tests.support.waiting import LONG_S
+
+HANDLERS = """
+import asyncio, time
+
+async def say(task, name):
+    for n in range(4):
+        task.emit(f"{name} {n}")
+        await asyncio.sleep(0.01)
+
+async def agent(task):
+    yield "plan"
+    await task.step("draft", say, task, "draft")
+    yield "drafted"
+    await task.sleep("review", 0.02)
+    await asyncio.gather(task.step("left", say, task, "left"), task.step("right", say, task, "right"))
+    for n in range(task.cursor or 0, 4):
+        yield f"row {n}"
+        await asyncio.sleep(0.01)
+        task.cursor = n + 1
+    yield "done"
+
+def say_sync(task, name):
+    asyncio.run(say(task, name))
+
+def agent_sync(task):
+    yield "plan"
+    task.step("draft", say_sync, task, "draft")
+    yield "drafted"
+    task.sleep("review", 0.02)
+    for name in ("left", "right"):
+        task.step(name, say_sync, task, name)
+    for n in range(task.cursor or 0, 4):
+        yield f"row {n}"
+        time.sleep(0.01)
+        task.cursor = n + 1
+    yield "done"
+"""
+
+
+def numbered(name):
+    return [f"{name} {n}" for n in range(4)]
+
+
+EXPECTED = [
+    "plan",
+    *numbered("draft"),
+    "drafted",
+    *numbered("left"),
+    *numbered("right"),
+    *numbered("row"),
+    "done",
+]
+
+
+def untangled(pieces):
+    """Puts the pieces of the two parallel steps in sequence, and keeps the order within each."""
+    return [*pieces[:6], *sorted(pieces[6:14], key=lambda piece: piece[0]), *pieces[14:]]
+
+
+async def read(client, task, seen, *, reconnects):
+    """Follows a task. With ``reconnects``, each piece comes from a new stream that resumes the last one."""
+    page, after = [], None
+
+    def restart():
+        page.clear()
+        seen["restarts"] += 1
+
+    while True:
+        stream = client.stream(task, after=after, on_restart=restart, timeout=2 * LONG_S)
+        async for piece in stream:
+            page.append(piece)
+            seen["pieces"] += 1
+            if reconnects:
+                break
+        else:
+            return page
+        after = stream.id
+
+
+async def kill_workers(daemon, seen, times):
+    chance = random.Random(169)
+    for _ in range(times):
+        wanted = seen["pieces"] + chance.randrange(50, 300)
+        while seen["pieces"] < wanted:  # noqa: ASYNC110
+            await asyncio.sleep(0.005)
+        with suppress(ProcessLookupError, IndexError):
+            os.kill(chance.choice(daemon.worker_pids()), signal.SIGKILL)
+
+
+@pytest.mark.slow(in_gate=True)
+def test_live_late_and_resuming_readers_have_the_exact_output(daemon, client):
+    kinds = {kind: f"handlers:{kind}" for kind in ("agent", "agent_sync")}
+    config = {"handlers": kinds, "log": {"level": "warning"}, "forward_interval": "50ms", "max_crashes": 100}
+    running = daemon(
+        handlers=HANDLERS, config=config, workers=3, retry={"base": "10ms", "cap": "50ms"}
+    ).start()
+    seen = {"pieces": 0, "restarts": 0}
+
+    async def follow_all():
+        async with AsyncClient.sharing(client) as aio:
+            tasks = [await aio.enqueue(kind, retention="1h") for kind in [*kinds] * 50]
+            killer = asyncio.create_task(kill_workers(running, seen, times=6))
+            live = [read(aio, task, seen, reconnects=again) for task in tasks for again in (False, True)]
+            pages = await asyncio.gather(*live)
+            await killer
+            return tasks, pages
+
+    tasks, pages = asyncio.run(follow_all())
+    assert seen["restarts"], "no kill has hit an unfinished call"
+    for n, task in enumerate(tasks):
+        late = [*client.stream(task)]
+        assert untangled(late) == EXPECTED
+        assert pages[2 * n] == pages[2 * n + 1] == late
