@@ -360,7 +360,8 @@ class Reading(BlockingClient):
         """Everything that Redis stores of a task. Raises TaskNotFound.
 
         Args:
-            brief: of a step's result above 1 KiB, return only the beginning, in `TaskDetails.step_starts`.
+            brief: of a step's result above 1 KiB, return only the beginning, in `TaskDetails.step_starts`;
+                of the output, only about the last 64 KiB.
         """
         task_id, keys = checked_id(task_id), self._namespace.queue(queue)
         found = self._runner.run(inspect.show_task(keys, task_id, brief))
