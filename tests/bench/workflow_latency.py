@@ -21,7 +21,7 @@ CODE = Path(__file__).with_name("workflow_code")
 
 
 @contextmanager
-def _server():
+def own_server():
     with (
         tempfile.TemporaryDirectory(prefix="chronosd-workflows-") as folder,
         peer_setup.server(Path(folder), aof=False) as port,
@@ -29,11 +29,11 @@ def _server():
         yield Path(folder), f"redis://127.0.0.1:{port}"
 
 
-def _of_chronosd(measure, **settings):
+def on_defaults(measure, **settings):
     config = {"handlers": [chronosd_app.__name__], "queues": ["default", "other"], "workers": "auto"}
     config |= {"concurrency": "auto", "log": {"level": "warning"}, "forward_interval": "100ms", **settings}
     with (
-        _server() as (folder, url),
+        own_server() as (folder, url),
         Daemon(folder / "daemon", redis_url=url, namespace="chronos", config=config) as daemon,
         Client(url, timeout=60) as client,
     ):
@@ -51,7 +51,7 @@ def _printed(python, program, url):
 
 def _of_celery():
     python = peer_setup.interpreter("celery")
-    with _server() as (_, url):
+    with own_server() as (_, url):
         worker = subprocess.Popen(
             [python, "-m", "celery", "-A", "celery_app", "worker"],
             cwd=CODE,
@@ -73,10 +73,10 @@ def _of_dbos():
 
 
 def latency():
-    columns = {"chronosd": _of_chronosd(chronosd_app.measure), "DBOS": _of_dbos(), "Celery": _of_celery()}
+    columns = {"chronosd": on_defaults(chronosd_app.measure), "DBOS": _of_dbos(), "Celery": _of_celery()}
     print(f"{'milliseconds':30}", *(f"{name:>9}" for name in columns))
     for shape in columns["chronosd"]:
         print(f"{shape:30}", *(f"{times.get(shape, '-'):>9}" for times in columns.values()))
     print("with forward_interval: 2s")
-    for shape, ms in _of_chronosd(chronosd_app.measure_wakes, forward_interval="2s").items():
+    for shape, ms in on_defaults(chronosd_app.measure_wakes, forward_interval="2s").items():
         print(f"{shape:30} {ms:>9}")

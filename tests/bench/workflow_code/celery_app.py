@@ -2,10 +2,9 @@
 
 import json
 import os
-import time
 
 from celery import Celery, chain, group
-from timing import lateness_ms, medians_ms
+from timing import medians_ms
 
 app = Celery("bench", broker=os.environ["BENCH_URL"], backend=os.environ["BENCH_URL"])
 
@@ -15,15 +14,9 @@ def one():
     return 1
 
 
-@app.task(name="nap")
-def nap(seconds):
-    time.sleep(seconds)
-    return time.time()
-
-
 if __name__ == "__main__":
     shapes = {
         "100 children in parallel": (lambda: sum(group(one.si() for _ in range(100))().get(60)), 100),
         "a chain of 10": (lambda: chain(one.si() for _ in range(10))().get(60), 1),
     }
-    print(json.dumps(medians_ms(shapes) | lateness_ms(lambda seconds: nap.delay(seconds).get(60))))
+    print(json.dumps(medians_ms(shapes)))

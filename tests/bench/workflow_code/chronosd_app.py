@@ -1,20 +1,12 @@
 """The shapes in chronosd."""
 
-import time
-
 from chronosd import Chain, Group, current_task, handler
-from tests.bench.workflow_code.timing import lateness_ms, medians_ms
+from tests.bench.workflow_code.timing import medians_ms
 
 
 @handler("one")
 def one() -> int:
     return 1
-
-
-@handler("nap", retention="1h")
-def nap(seconds: float) -> float:
-    time.sleep(seconds)
-    return time.time()
 
 
 @handler("steps", retention="1h")
@@ -61,7 +53,7 @@ def measure(client):
         "10 children in sequence": _call(client, sequence.bind(10), 10),
         "100 children in sequence": _call(client, sequence.bind(100), 100),
     }
-    return medians_ms(shapes) | lateness_ms(lambda seconds: client.result(client.enqueue(nap.bind(seconds))))
+    return medians_ms(shapes)
 
 
 def measure_wakes(client):

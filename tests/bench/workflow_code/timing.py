@@ -20,12 +20,3 @@ def medians_ms(shapes):
             if result != expected:
                 raise RuntimeError(f"{name}: expected {expected}, got {result}")
     return {name: round(1000 * statistics.median(took[1:]), 1) for name, took in times.items()}
-
-
-def lateness_ms(run):
-    """Returns the median time from a handler's end to its waiter. ``run(seconds)`` returns that end."""
-    found = {}
-    for seconds, rounds in ((0, 200), (0.3, 25), (5, 5)):
-        late = [-run(seconds) + time.time() for _ in range(rounds)]
-        found[f"lateness after {seconds} s"] = round(statistics.median(late) * 1000, 2)
-    return found

@@ -1,0 +1,1 @@
+"""The tasks of tests.bench.live."""
