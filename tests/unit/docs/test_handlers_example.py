@@ -19,6 +19,7 @@ from chronosd.handlers.outcome import Failed, Postponed, Rejected, Succeeded
 from chronosd.testing import RecordingClient, assert_idempotent, make_task, run
 from handlers_example import (
     accounts,
+    builds,
     email,
     flaky,
     images,
@@ -66,6 +67,15 @@ def test_a_video_is_published_after_its_review() -> None:
     assert_idempotent(videos.publish.bind("a.mp4"), steps=steps)
     with pytest.raises(ValueError, match="waits at 'measure'; pass its result"):
         assert_idempotent(videos.publish.bind("a.mp4"))
+
+
+def test_a_build_streams_its_log_and_returns_its_archive() -> None:
+    stages = [f"{stage}: {event}" for stage in builds.STAGES for event in ("started", "done")]
+    with connect(RecordingClient(inline=True, raise_errors=True)):
+        task = builds.build.enqueue("shop", stage_s=0)
+        assert [*task.stream()] == ["building shop", *stages, "built shop"]
+        assert task.result() == "shop.tar.gz"
+    assert_idempotent(builds.build.bind("shop", stage_s=0))
 
 
 def test_the_invoices_of_all_regions_are_sent() -> None:
