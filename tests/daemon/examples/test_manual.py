@@ -51,6 +51,7 @@ TESTED_ELSEWHERE = {
     "flask",
     "other-queues",
     "security",
+    "streaming",
     "transactions",
     "tutorial",
     "workflows",

@@ -1,9 +1,7 @@
 """The manual's recipes for pausing a kind, limiting a queue and encrypting arguments, with their limits."""
 
-import asyncio
 import base64
 import itertools
-import json
 import os
 import runpy
 import shlex
@@ -11,7 +9,7 @@ import shlex
 import pytest
 import yaml
 
-from chronosd import AsyncClient, Kind, hooks
+from chronosd import Kind, hooks
 from chronosd.task import State
 from chronosd.testing import assert_idempotent
 from tests.support.apps.application import own_application  # noqa: F401 - a fixture
@@ -189,33 +187,3 @@ def test_a_handler_in_the_main_thread_can_refuse_to_run_again_after_a_stop(daemo
     wait_until((one.directory / "started").exists)
     assert one.stop() == 0
     assert client.status(task).state is State.ARCHIVED
-
-
-GENERATOR = """
-import chronosd
-
-async def generate(prompt):
-    yield "a false start"
-    if chronosd.current_task().attempt == 1:
-        raise chronosd.RetryIn(0)
-    for _ in range(100):
-        yield prompt
-"""
-
-
-def test_a_long_text_is_streamed_and_starts_over_after_a_retry(daemon, client, redis_url):
-    source = recipe("steps", "python", "xadd").replace("redis://cache:6379", redis_url)
-    daemon(handlers=source + GENERATOR, config={"handlers": {"answer": "handlers:answer"}}).start()
-    line, names = "é" * 200 + "\n\n", {"__name__": "streaming"}
-    task_id = client.enqueue("answer", {"prompt": line}).id
-    execute(source, names)
-
-    async def read():
-        names["default_async_client"] = lambda: AsyncClient.sharing(client)
-        async with names["redis"], asyncio.timeout(LONG_S):
-            events = [json.loads(event.removeprefix("data: ")) async for event in names["events"](task_id)]
-            assert await names["redis"].ttl(f"text:{task_id}") > 0
-            return events
-
-    start = [{"clear": "1"}, {"text": "a false start"}]
-    assert asyncio.run(read()) == [*start, *start, *[{"text": line}] * 100, {"end": 1}]

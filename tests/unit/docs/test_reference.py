@@ -14,6 +14,7 @@ from chronosd.config import fields, load
 from chronosd.handlers import frames, outcome
 from chronosd.handlers.durable import ledger, step_errors
 from chronosd.handlers.loading import report
+from chronosd.handlers.output import attempt
 from chronosd.values import payload, payload_checks
 from tests.support.manual.documents import DOCUMENTS, blocks
 from tests.support.manual.reference import tables, updated
@@ -70,6 +71,7 @@ def test_an_update_keeps_descriptions_and_order_and_follows_the_code():
             "all errors of a task's steps",
             f"{step_errors.MAX_ERRORS:,}, or {step_errors.MAX_ERRORS_BYTES >> 20} MiB",
         ),
+        ("(see [streaming](streaming.md))", f"{attempt.MAX_BYTES >> 20} MiB"),
         ("with all arguments", f"{workflow_drafts.MAX_BYTES >> 20} MiB"),
         ("members of a group", f"{workflows.MAX_MEMBERS:,}"),
         ("rest of the chain, with their keys)", f"{workflow.MAX_CARRIED >> 20} MiB"),
