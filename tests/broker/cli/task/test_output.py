@@ -211,3 +211,11 @@ def test_a_closed_pipe_ends_follow_quietly(bench, follower):
 def test_follow_rejects_json(show):
     show("--follow", "--json", code=2)
     assert "leave out --json" in show.err
+
+
+def test_a_brief_read_has_only_the_end_of_one_long_string(bench, show, inspector):
+    Attempt(bench).emit("a" * (3 << 20) + "z", "!").end(retain)
+    task = inspector.show_task("q", "a", brief=True)
+    text = "".join(task.output)
+    assert (len(text) < 70_000, text[-3:], len(text) + task.output_omitted) == (True, "az!", (3 << 20) + 2)
+    assert "[about 3 MiB omitted" in show()
