@@ -5,7 +5,8 @@
 ``streams``   the time from ``yield`` to the reader, for 200 tasks that each yield 40 pieces a second
 ``flood``     the pieces per second that one sync task passes to one reader
 
-Daemon and Celery have default settings. The readers share this process, and the server writes no files.
+Daemon and Celery have default settings, except that ``streams`` has a slot for each task. The readers share
+this process, and the server writes no files.
 """
 
 import asyncio
@@ -95,4 +96,5 @@ def flood(client):
 if __name__ == "__main__":
     parts = {part.__name__: part for part in (lateness, waiters, streams, flood)}
     for name in sys.argv[1:] or parts:
-        on_defaults(parts[name], handlers=[chronosd_app.__name__])
+        settings = {"concurrency": 200} if name == "streams" else {}
+        on_defaults(parts[name], handlers=[chronosd_app.__name__], **settings)

@@ -2,7 +2,7 @@
 
 local function has_step_field(key)
   for _, field in ipairs(redis.call('HKEYS', key)) do
-    if string.sub(field, 1, 5) == 'step:' then return true end
+    if string.sub(field, 1, 5) == 'step:' and field ~= 'step:\31!output' then return true end
   end
   return false
 end
