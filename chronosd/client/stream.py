@@ -36,6 +36,8 @@ from chronosd.values.readers import declared_part
 _QUIET_S: Final = 15.0
 """How often silent server-sent events get a comment, which keeps proxies open and finds closed tabs."""
 
+_COMMENT: Final = ":\n\n"
+
 _ENDINGS: Final = (TaskFailed, TaskNotFound, ResultTimeout, MessageError)
 
 
@@ -102,6 +104,7 @@ class Stream[T]:
         messages. The event ``end`` has the task's state, which is ``"completed"`` only after the whole
         output. No event has the text of an error.
         """
+        yield _COMMENT  # a WSGI server sends the headers only now, and no browser retries a status of 500
         try:
             for batch in self._batches():
                 yield from self._events(batch)
@@ -112,6 +115,7 @@ class Stream[T]:
 
     async def asse(self) -> AsyncIterator[str]:
         """Yields the body of a ``text/event-stream`` from a coroutine: see `sse`."""
+        yield _COMMENT
         try:
             async with aclosing(self._abatches()) as batches:
                 async for batch in batches:
@@ -150,7 +154,7 @@ class Stream[T]:
         if batch.is_last:
             yield _end_event(None)
         elif batch.pieces == []:
-            yield ":\n\n"
+            yield _COMMENT
 
     def _batches(self) -> Iterator[Batch]:
         def begin(task: Any, queue: str | None) -> Any:

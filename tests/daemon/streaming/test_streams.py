@@ -267,7 +267,12 @@ def events(request):
     async def collect(stream):
         return [event async for event in stream.asse()]
 
-    return lambda stream: [*stream.sse()] if request.param == "sse" else asyncio.run(collect(stream))
+    def after_first_comment(stream):
+        first, *others = [*stream.sse()] if request.param == "sse" else asyncio.run(collect(stream))
+        assert first == ":\n\n"
+        return others
+
+    return after_first_comment
 
 
 def test_server_sent_events_have_ids_that_resume(one, events):
