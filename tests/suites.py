@@ -56,6 +56,7 @@ COSTLY = (
     "tests/broker/contrib/",
     "tests/broker/supervisor/",
     "tests/daemon/scheduling/test_schedules.py",
+    "tests/daemon/streaming/test_streams.py",
     "tests/daemon/workflows/test_random_handlers.py::test_a_daemon_agrees_with_blocking_waits",
     "tests/unit/cli/test_manual.py",
     "tests/unit/config/test_command_line.py",

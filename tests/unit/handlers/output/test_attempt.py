@@ -3,6 +3,7 @@
 import asyncio
 import contextvars
 import threading
+import zlib
 from collections.abc import AsyncIterator, Generator, Iterator
 from dataclasses import dataclass
 from datetime import date
@@ -321,6 +322,30 @@ def test_the_output_is_limited_to_four_mebibytes():
     assert isinstance(outcome, Rejected)
     assert "exceeds 4194304 bytes" in outcome.error
     assert len(outcome.output) == 4
+
+
+FORMAT_15 = {
+    "out:0": b'0 0\x1e"a"\x1e>\x1fone\x1e1\x1e!\x1e<\x1e>\x01\x1e"row"\x1e=\x1e!',
+    "step:\x1f!output": (
+        b'{"pages":1,"pieces":3,"checksum":%d,"is_final":false,"is_damaged":false,"is_concurrent":false}\n'
+        % zlib.crc32(b'"a"\x1e1\x1e"row"\x1e')
+    ),
+}
+
+
+def test_the_stored_form_is_that_of_format_15():
+    def handler(task):
+        yield "a"
+        task.step("one", emits, task, 1)
+        if task.cursor is None:
+            yield "row"
+            task.cursor = 1
+        task.sleep("nap", 1)
+
+    task = Followed(handler)
+    task.one()
+    assert {name: task.fields[name] for name in FORMAT_15} == FORMAT_15
+    assert task.to_the_end() == (["a", 1, "row"], 0)
 
 
 @dataclass
