@@ -14,6 +14,7 @@ or an assignment to the cursor. Later ones are withdrawn when the attempt begins
 ::
 
     attempt       the output as one attempt builds it: the rules above
+    replay        compares an attempt's version with the stored one
     log           the pieces and their origins, as pages for :mod:`chronosd.broker.tasks.output`
     generators    runs a handler that yields
 """

@@ -2,8 +2,8 @@
 
 import threading
 import time
-from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import orjson
@@ -13,7 +13,17 @@ from chronosd.broker.tasks.output import SPARE_FIELD, Head, stored_output
 from chronosd.broker.tasks.steps import OUTPUT_NOTE, is_result_field
 from chronosd.errors import SkipRetry
 from chronosd.handlers.outcome import safe_str
-from chronosd.handlers.output.log import CHECKPOINT, CURSOR, CURSOR_SET, CURSOR_USED, Entry, Log, entries_in
+from chronosd.handlers.output.log import (
+    AFTER_CURSOR,
+    CHECKPOINT,
+    CURSOR,
+    CURSOR_SET,
+    CURSOR_USED,
+    Entry,
+    Log,
+    entries_in,
+)
+from chronosd.handlers.output.replay import Replay
 from chronosd.values.round_trip import encode_as
 
 MAX_BYTES: Final = 4 << 20
@@ -26,41 +36,6 @@ type Schedule = Callable[[Callable[[], Mapping[str, bytes]], float], None]
 """Arranges that the hash fields which a function returns are stored within a number of seconds."""
 
 
-class _Replay:
-    """The version of the output that an attempt holds back, and the stored pieces that it has yet to repeat.
-
-    Plain pieces may differ in a replay, as by a timestamp. So in a sequential handler, only their number
-    after each step is compared. With concurrency, their order is open, and so their content is compared
-    instead.
-    """
-
-    def __init__(self, stored: list[Entry], *, is_concurrent: bool) -> None:
-        self.entries: list[Entry] = []
-        self.has_cursor = Entry(CURSOR_USED) in stored
-        self._is_concurrent = is_concurrent
-        self._missing = Counter(self._key(entry) for entry in stored if entry.is_piece)
-
-    def _key(self, entry: Entry) -> Hashable:
-        return entry if entry.steps else entry.raw if self._is_concurrent else entry.after
-
-    def repeats(self, entry: Entry) -> bool:
-        """Returns whether a piece repeats a stored one, which then no longer counts as missing."""
-        if is_missing := self._missing[key := self._key(entry)] > 0:
-            self._missing[key] -= 1
-        return is_missing
-
-    def withdraw(self, step: str) -> None:
-        """Forgets the pieces of a step's earlier call."""
-        self.entries = [entry for entry in self.entries if not entry.is_from(step)]
-        for key in [key for key in self._missing if isinstance(key, Entry) and key.is_from(step)]:
-            del self._missing[key]
-
-    def differs(self, new: Entry | None) -> bool:
-        """Whether the attempt has left the stored version, if it now ends its replay with a ``new`` piece."""
-        is_surplus = new is not None and not self._is_concurrent and self._key(new) in self._missing
-        return is_surplus or self._missing.total() > 0
-
-
 class Output:
     """The output of a task, as its current attempt builds it. Any thread may use it.
 
@@ -71,8 +46,8 @@ class Output:
 
     def __init__(self, fields: Mapping[str, bytes], schedule: Schedule | None) -> None:
         self.piece_type: Any = Any
-        self.thread = threading.get_ident()
-        """The thread that counts as a sync handler's own."""
+        self.is_only_retention = False
+        """Whether the task is retained only because it has output."""
         self._schedule, self._lock = schedule, threading.RLock()
         head, pages = stored_output(fields)
         stored = entries_in(pages)
@@ -85,9 +60,11 @@ class Output:
         kept = _up_to_checkpoint(stored)
         if kept != stored or self._log.pages != pages:
             self._replace(kept)
-        self._replay = _Replay(kept, is_concurrent=head.is_concurrent) if self._log.pieces else None
+        self._replay = Replay(kept, is_concurrent=head.is_concurrent) if self._log.pieces else None
 
         spare = entries_in([fields.get(SPARE_FIELD)] if OUTPUT_NOTE in fields else [])
+        if not head.is_concurrent and not any(entry.steps == (AFTER_CURSOR,) for entry in spare):
+            spare += _after_cursor(stored)
         self._earlier = dict(enumerate(entry for entry in kept + spare if entry.steps))
         """The pieces of earlier attempts' steps that this attempt has not reached, keyed by their order."""
         self._first_spare = len(self._earlier) - len(spare)
@@ -95,9 +72,11 @@ class Output:
         for number, entry in self._earlier.items():
             for step in entry.steps:
                 self._by_step[step].append(number)
-        self._has_new_spare = SPARE_FIELD in fields
+        self._has_new_spare = bool(spare or fields.get(SPARE_FIELD))
         self._emitters = {entry.steps[-1] for entry in self._earlier.values()}
         self._called: set[str] = set()
+        self._loop_steps: tuple[str, ...] | None = None
+        """The steps within which a loop is using the cursor; None outside such a loop."""
         self._with_next_write: dict[str, bytes] = {}
         self._marked: set[bytes] = {CHECKPOINT, CURSOR_SET}
         """The marks that need no repetition, because no piece has followed them."""
@@ -109,25 +88,28 @@ class Output:
         """The JSON of all pieces that readers get."""
         return [entry.raw for entry in entries_in(self._log.pages) if entry.is_piece]
 
-    def emit(self, value: Any, steps: tuple[str, ...], after: str, is_beside: bool, max_payload: int) -> None:
+    def emit(self, value: Any, steps: tuple[str, ...], is_beside: bool, max_payload: int) -> None:
         """Adds a piece. Raises SkipRetry if it is not JSON, or if the output would be too large.
 
         Args:
-            steps, after: as in `Entry`.
+            steps: as in `Entry`.
             is_beside: other code of the handler may be running, as in another branch.
         """
         max_bytes = max(max_payload, MAX_BYTES)
-        entry = Entry(self._encoded(value, max_bytes), steps, "" if steps else after)
+        entry = Entry(self._encoded(value, max_bytes), steps)
         with self._lock:
             if is_beside and not steps and not self._head.is_concurrent:
                 self._head = self._head._replace(is_concurrent=True)
-                self._end_replay(entry)
-            if self._replay is not None and steps and is_beside and steps[0] not in self._by_step:
-                self._replay.entries.append(entry)  # it is new in both versions, while other branches replay
-            elif self._replay is not None and not steps and self._holds(entry):
-                return
-            else:
-                self._end_replay(entry)
+            if self._loop_steps is not None:
+                self._take(AFTER_CURSOR)
+            self._marked.clear()
+            if (replay := self._replay) is not None:
+                if not steps and replay.hold(entry, is_concurrent=self._head.is_concurrent):
+                    return
+                if steps and is_beside and steps[0] not in self._by_step:
+                    replay.entries.append(entry)  # it is new in both versions, while other branches replay
+                else:
+                    self._end_replay()
             if self._log.size + len(entry.raw) > max_bytes:
                 raise SkipRetry(f"the output exceeds {max_bytes} bytes; emit less, or raise max_payload")
             self._emitters.update(steps[-1:])
@@ -154,41 +136,57 @@ class Output:
             self._replace([entry for entry in entries_in(self._log.pages) if not entry.is_from(step)])
             self._write_soon()
 
-    def note_end(self, step: str, *, has_result: bool) -> None:
-        """Adds the stored pieces of a step or wait that was replayed. A result is a checkpoint."""
+    def note_end(self, steps: tuple[str, ...], *, has_result: bool) -> None:
+        """Notes the end of the last of nested steps or waits. If it was replayed, adds its stored pieces."""
         with self._lock:
-            if step not in self._called:
-                self._repeat(step)
+            if steps[-1] not in self._called:
+                self._repeat(steps[-1])
+            if steps == self._loop_steps:
+                self._loop_steps = None
             if has_result:
-                self.mark_checkpoint()
+                self.mark_checkpoint(*steps)
 
-    def mark_checkpoint(self) -> None:
-        """Keeps the pieces so far for the next attempt."""
+    def mark_checkpoint(self, *steps: str) -> None:
+        """Keeps the pieces so far for the next attempt, because the last of nested steps is stored."""
         with self._lock:
-            self._mark(CHECKPOINT)
+            if self._replay is not None:
+                self._replay.note_passed(*steps)
+            self._mark(CHECKPOINT + steps[0].encode())
 
-    def note_cursor(self, fields: Mapping[str, bytes] | None = None) -> None:
+    def note_cursor(self, steps: tuple[str, ...], fields: Mapping[str, bytes] | None = None) -> None:
         """Notes a read of the cursor, or stores the ``fields`` of a new cursor together with the pieces."""
         with self._lock:
-            if CURSOR not in self._called:
-                self._called.add(CURSOR)
-                if self._replay is not None:
-                    self._replay.entries.append(Entry(CURSOR_USED))
-                if self._replay is None or not self._replay.has_cursor:
-                    self._append(Entry(CURSOR_USED))
-                if fields is None:
-                    self._repeat(CURSOR)
+            if self._loop_steps is None:
+                self._begin_loop(steps, is_resumed=fields is None)
             if fields is not None:
-                self._end_replay()
-                self._take(CURSOR)  # a loop that has not read the cursor has begun anew
+                self._end_iteration()
                 self._with_next_write |= fields
                 self._mark(CURSOR_SET)
                 self._write_soon()
 
+    def _begin_loop(self, steps: tuple[str, ...], *, is_resumed: bool) -> None:
+        self._loop_steps, replay = steps, self._replay
+        if replay is not None:
+            replay.note_passed(CURSOR)
+            replay.entries.append(Entry(CURSOR_USED))
+        if replay is None or replay.is_complete or not replay.has_cursor:
+            self._append(Entry(CURSOR_USED))
+        if is_resumed:
+            self._repeat(CURSOR)
+        else:
+            self._take(CURSOR)
+            self._take(AFTER_CURSOR)
+
+    def _end_iteration(self) -> None:
+        # A resumed loop without a piece so far emits after its assignments, and has skipped the last pieces.
+        if self._loop_steps is not None:
+            self._repeat(AFTER_CURSOR)
+        self._end_replay()
+
     def finish(self) -> None:
         """Completes the output of a handler that has returned."""
         with self._lock:
-            self._end_replay()
+            self._end_iteration()
             self._has_new_spare |= bool(self._earlier)
             self._earlier.clear()
             self._head = self._head._replace(is_final=True)
@@ -197,29 +195,24 @@ class Output:
 
     def _repeat(self, step: str) -> None:
         for entry in self._take(step):
-            if not self._holds(entry):
+            self._marked.clear()
+            if self._replay is None or not self._replay.hold(entry):
                 self._end_replay(differs=True)
                 self._append(entry)
 
-    def _holds(self, entry: Entry) -> bool:
-        """Adds a piece to the version that is held back, if it repeats a stored piece."""
-        if self._replay is None or not self._replay.repeats(entry):
-            return False
-        self._replay.entries.append(entry)
-        self._marked.clear()
-        return True
-
     def _take(self, step: str, is_wanted: Callable[[Entry], bool] = bool) -> list[Entry]:
         """Removes and returns the earlier pieces within a step."""
-        numbers = self._by_step.get(step, ())
-        wanted = [n for n in numbers if n in self._earlier and is_wanted(self._earlier[n])]
+        numbers = [n for n in self._by_step.get(step, ()) if n in self._earlier]
+        wanted = [n for n in numbers if is_wanted(self._earlier[n])]
+        if step in self._by_step:
+            self._by_step[step] = numbers
         self._has_new_spare |= bool(wanted) and wanted[-1] >= self._first_spare
         return [*map(self._earlier.pop, wanted)]
 
-    def _end_replay(self, new: Entry | None = None, *, differs: bool = False) -> None:
+    def _end_replay(self, *, differs: bool = False) -> None:
         """Continues the stored version of the output, or publishes this attempt's version."""
         replay, self._replay = self._replay, None
-        if replay is not None and (differs or replay.differs(new)):
+        if replay is not None and (differs or not replay.is_complete):
             self._replace(replay.entries)
             self._first_spare, self._has_new_spare = 0, self._has_new_spare or bool(self._earlier)
             self._write_soon()
@@ -228,19 +221,17 @@ class Output:
         self._log, self._first_changed = Log(entries), 0
 
     def _mark(self, mark: bytes) -> None:
-        if mark in self._marked:
+        if mark[:1] in self._marked:
             return
         if self._replay is None:
             self._append(Entry(mark))
         else:
             self._replay.entries.append(Entry(mark))
-        self._marked.add(mark)
+        self._marked.add(mark[:1])
 
     def _append(self, entry: Entry) -> None:
         self._log.append(entry)
         self._first_changed = min(self._first_changed, len(self._log.pages) - 1)
-        if entry.is_piece:
-            self._marked.clear()
         self._write_soon()
 
     def _write_soon(self) -> None:
@@ -266,5 +257,15 @@ class Output:
 
 def _up_to_checkpoint(entries: list[Entry]) -> list[Entry]:
     """Removes the plain pieces after the last checkpoint."""
-    end = max((n for n, entry in enumerate(entries) if entry.raw in (CHECKPOINT, CURSOR_SET)), default=-1)
-    return [entry for n, entry in enumerate(entries) if n <= end or entry.steps or not entry.is_piece]
+    end = _last(entries, CHECKPOINT, CURSOR_SET)
+    return [entry for n, entry in enumerate(entries) if n <= end or not entry.is_plain]
+
+
+def _after_cursor(entries: list[Entry]) -> list[Entry]:
+    """Copies the plain pieces after the cursor's last assignment."""
+    end = _last(entries, CURSOR_SET)
+    return [Entry(entry.raw, (AFTER_CURSOR,)) for entry in entries[end:] if entry.is_plain and end >= 0]
+
+
+def _last(entries: list[Entry], *marks: bytes) -> int:
+    return max((n for n, entry in enumerate(entries) if entry.raw.startswith(marks)), default=-1)

@@ -2,9 +2,9 @@
 
 Besides pieces, the pages have these marks::
 
-    >LABEL    the origin of the following pieces: `Entry.after` and `Entry.steps`, separated by 0x1F
-    !         a step or wait has ended with a result, or the task has gone to sleep
-    <         an attempt has used the cursor for the first time
+    >STEPS    the steps within which the following pieces were emitted, separated by 0x1F
+    !NAME     the step or wait NAME, or one within it, has its result, or has put the task to sleep
+    <         a loop has begun to use the cursor
     =         the cursor was set
 """
 
@@ -21,6 +21,9 @@ _LABEL: Final = b">"
 CURSOR: Final = "\x01"
 """The name under which the cursor acts as a step around its loop. No step can have this name."""
 
+AFTER_CURSOR: Final = "\x02"
+"""The step of the copies of the plain pieces that followed the cursor's last assignment."""
+
 _PAGE_BYTES: Final = 512
 """A page is rewritten until its pieces have this size. Several scripts read all fields of a task's hash."""
 
@@ -31,12 +34,14 @@ class Entry(NamedTuple):
     raw: bytes
     steps: tuple[str, ...] = ()
     """The steps within which the piece was emitted, outermost first; empty for plain code."""
-    after: str = ""
-    """For plain code, the step or wait that had ended last."""
 
     @property
     def is_piece(self) -> bool:
         return self.raw[:1] not in MARKS
+
+    @property
+    def is_plain(self) -> bool:
+        return not self.steps and self.is_piece
 
     def is_from(self, step: str) -> bool:
         """Whether a step's own function has emitted the piece, and repeats it if it is called again."""
@@ -49,14 +54,14 @@ class Log:
     def __init__(self, entries: Iterable[Entry] = ()) -> None:
         self.pages: list[bytes] = []
         self.pieces = self.checksum = self.size = 0
-        self._label: tuple[str, tuple[str, ...]] = ("", ())
+        self._steps: tuple[str, ...] = ()
         self._page_size = 0
         for entry in entries:
             self.append(entry)
 
     def append(self, entry: Entry) -> None:
         """Adds an entry. Only pieces decide where a page ends, so equal pieces have equal positions."""
-        raw, steps, after = entry
+        raw, steps = entry
         is_piece, record = entry.is_piece, SEPARATOR + raw
         if not self.pages or (is_piece and self._page_size >= _PAGE_BYTES):
             self.pages.append(page_header(self.pieces, self.checksum))
@@ -64,9 +69,9 @@ class Log:
         if is_piece:
             self.pieces, self.checksum = self.pieces + 1, checksum_with(raw, self.checksum)
             self._page_size += len(record)
-            if (after, steps) != self._label:
-                self._label = after, steps
-                record = SEPARATOR + _LABEL + "\x1f".join((after, *steps)).encode() + record
+            if steps != self._steps:
+                self._steps = steps
+                record = SEPARATOR + _LABEL + "\x1f".join(steps).encode() + record
         self.pages[-1] += record
         self.size += len(record)
 
@@ -79,13 +84,12 @@ class Log:
 def entries_in(pages: Iterable[bytes | None]) -> list[Entry]:
     """Parses pages. The pieces of the iterations that the cursor has passed get the step `CURSOR`."""
     entries: list[Entry] = []
-    after, steps, loop_start = "", tuple[str, ...](), 0
+    steps, loop_start = tuple[str, ...](), 0
     for record in (record for page in pages for record in (page or b"").split(SEPARATOR)[1:]):
         if record.startswith(_LABEL):
-            after, *names = record[1:].decode(errors="replace").split("\x1f")
-            steps = tuple(names)
+            steps = tuple(filter(None, record[1:].decode(errors="replace").split("\x1f")))
             continue
-        entries.append(Entry(record) if record[:1] in MARKS else Entry(record, steps, after))
+        entries.append(Entry(record) if record[:1] in MARKS else Entry(record, steps))
         if record == CURSOR_SET:
             entries[loop_start:] = map(_in_loop, entries[loop_start:])
         if record in (CURSOR_USED, CURSOR_SET):

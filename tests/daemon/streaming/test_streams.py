@@ -55,6 +55,14 @@ def naps(task):
     task.sleep("nap", "1d")
     yield "after"
 
+def parent(task):
+    from chronosd import Chain
+    task.run("child", Chain().then("many", 3))
+
+async def unstorable(task):
+    task.emit(1)
+    return object()
+
 def endless(task):
     try:
         while True:
@@ -109,6 +117,20 @@ def test_a_task_with_output_is_kept_for_a_minute_or_its_own_retention(one):
     assert [[*one.client.stream(task)] for task in tasks] == [[], []]
     short, long = (one.redis.zscore(one.queue.completed, task.id) for task in tasks)
     assert long - short == pytest.approx(3540, abs=LONG_S)
+
+
+def test_a_subtask_with_output_is_kept(one):
+    one.client.enqueue("parent")
+    wait_until(lambda: one.ids(State.COMPLETED))
+    (child,) = one.ids(State.COMPLETED)
+    assert [*one.client.stream(child)] == [0, 1, 2]
+
+
+def test_output_does_not_make_an_unused_result_fatal(one):
+    task = one.client.enqueue("unstorable")
+    assert ([*one.client.stream(task)], one.client.result(task)) == ([1], None)
+    with pytest.raises(TaskFailed, match="the result cannot be stored"):
+        one.client.result(one.client.enqueue("unstorable", retention="1h"))
 
 
 def test_a_retry_calls_on_restart_or_raises(one, pieces):

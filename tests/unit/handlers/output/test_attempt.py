@@ -243,6 +243,64 @@ def test_a_loop_resumes_its_output_at_its_cursor():
     assert task.to_the_end() == (["header", 0, 1, 2, 3, "footer"], 1)
 
 
+def test_a_replay_that_ends_before_its_checkpoint_publishes_its_pieces():
+    def handler(task):
+        yield (status := "pending" if task.attempt == 1 else "done")
+        if status != "done":
+            task.sleep("poll", 1)
+
+    assert Followed(handler).to_the_end() == (["done"], 1)
+
+
+def test_a_further_iteration_is_not_taken_for_the_piece_after_the_loop():
+    def handler(task):
+        for n in range(task.cursor or 0, task.attempt + 1):
+            yield n
+            task.cursor = n + 1
+        yield "exported"
+        task.sleep("nap", 1)
+
+    assert Followed(handler).to_the_end() == ([0, 1, 2, "exported"], 1)
+
+
+def test_a_loop_that_emits_only_after_its_assignments_keeps_each_piece():
+    def handler(task):
+        for n in range(task.cursor or 0, 4):
+            emits(task, fails=n == 2 and task.attempt < 3)
+            task.cursor = n + 1
+            yield n
+            task.sleep(f"pause {n}", 1) if n == 3 else None
+
+    task = Followed(handler)
+    assert [type(task.one()) for _ in range(2)] == [Failed, Failed]
+    assert task.to_the_end()[0] == [0, 1, 2, 3]
+
+
+def test_plain_code_between_two_loops_in_steps_is_not_repeated():
+    def loop(task, name, fails_in):
+        for n in range(task.cursor or 0, 2):
+            emits(task, f"{name}{n}", fails=(n, task.attempt) == (1, fails_in))
+            task.cursor = n + 1
+        task.cursor = 0
+
+    def handler(task):
+        for attempt, name in enumerate("uo", 1):
+            yield name
+            task.step(name, loop, task, name, attempt)
+
+    task = Followed(handler)
+    assert [type(task.one()) for _ in range(2)] == [Failed, Failed]
+    assert task.to_the_end()[0] == ["u", "u0", "u1", "o", "o0", "o1"]
+
+
+def test_a_wait_after_a_thread_has_emitted_causes_no_restart():
+    async def handler(task):
+        await asyncio.to_thread(task.emit, "in a thread")
+        await task.sleep("nap", 1)
+
+    assert Followed(handler).to_the_end() == (["in a thread"], 0)
+
+
 def test_a_finally_block_emits_nothing_at_a_wait():
     def handler(task):
         try:
@@ -274,7 +332,8 @@ def test_a_thread_of_a_step_must_have_its_context(has_context):
         assert task.to_the_end() == (["line"], 0)
     else:
         assert isinstance(outcome := task.one(), Rejected)
-        assert "context=contextvars.copy_context()" in outcome.error
+        assert "contextvars.copy_context()" in outcome.error
+        assert run(handler) == outcome
 
 
 def test_pieces_that_redis_has_lost_are_reported():
@@ -325,7 +384,7 @@ def test_the_output_is_limited_to_four_mebibytes():
 
 
 FORMAT_15 = {
-    "out:0": b'0 0\x1e"a"\x1e>\x1fone\x1e1\x1e!\x1e<\x1e>\x01\x1e"row"\x1e=\x1e!',
+    "out:0": b'0 0\x1e"a"\x1e>one\x1e1\x1e!one\x1e<\x1e>\x1e"row"\x1e=\x1e!nap',
     "step:\x1f!output": (
         b'{"pages":1,"pieces":3,"checksum":%d,"is_final":false,"is_damaged":false,"is_concurrent":false}\n'
         % zlib.crc32(b'"a"\x1e1\x1e"row"\x1e')
@@ -430,6 +489,7 @@ def followed(parts, kills):
 @settings(deadline=None)
 @example([], ("loop", [("emit", 1), ("sleep", None)]), [], [])
 @example([], ("loop", [("step", [("step", [])]), ("step", [("emit", 2), ("emit", 3)])]), [], [8, 2])
+@example([], ("loop", [("sleep", None), ("step", [("emit", 1)])]), [], [])
 @given(st.lists(PARTS, max_size=3), LOOP, st.lists(PARTS, max_size=3), KILLS)
 def test_kills_change_nothing_in_the_output_of_a_sequential_handler(before, loop, after, kills):
     parts = [*before, loop, *after]
