@@ -4,6 +4,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from itertools import takewhile
 from typing import Any, Final
 
 import orjson
@@ -143,6 +144,7 @@ class Output:
                 self._repeat(steps[-1])
             if steps == self._loop_steps:
                 self._loop_steps = None
+                self._append(Entry(CURSOR_USED))
             if has_result:
                 self.mark_checkpoint(*steps)
 
@@ -154,11 +156,11 @@ class Output:
             self._mark(CHECKPOINT + steps[0].encode())
 
     def note_cursor(self, steps: tuple[str, ...], fields: Mapping[str, bytes] | None = None) -> None:
-        """Notes a read of the cursor, or stores the ``fields`` of a new cursor together with the pieces."""
+        """Notes a read of the cursor, or stores the ``fields`` that an assignment changes with the pieces."""
         with self._lock:
             if self._loop_steps is None:
                 self._begin_loop(steps, is_resumed=fields is None)
-            if fields is not None:
+            if fields:
                 self._end_iteration()
                 self._with_next_write |= fields
                 self._mark(CURSOR_SET)
@@ -262,9 +264,10 @@ def _up_to_checkpoint(entries: list[Entry]) -> list[Entry]:
 
 
 def _after_cursor(entries: list[Entry]) -> list[Entry]:
-    """Copies the plain pieces after the cursor's last assignment."""
-    end = _last(entries, CURSOR_SET)
-    return [Entry(entry.raw, (AFTER_CURSOR,)) for entry in entries[end:] if entry.is_plain and end >= 0]
+    """Copies the plain pieces that have followed the cursor's last assignment, within its loop's step."""
+    start = _last(entries, CURSOR_SET)
+    tail = takewhile(lambda entry: entry.raw != CURSOR_USED, entries[start:] if start >= 0 else [])
+    return [Entry(entry.raw, (AFTER_CURSOR,)) for entry in tail if entry.is_plain]
 
 
 def _last(entries: list[Entry], *marks: bytes) -> int:

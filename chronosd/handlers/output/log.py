@@ -4,7 +4,7 @@ Besides pieces, the pages have these marks::
 
     >STEPS    the steps within which the following pieces were emitted, separated by 0x1F
     !NAME     the step or wait NAME, or one within it, has its result, or has put the task to sleep
-    <         a loop has begun to use the cursor
+    <         a loop has begun to use the cursor, or the step of such a loop has ended
     =         the cursor was set
 """
 

@@ -276,6 +276,31 @@ def test_a_loop_that_emits_only_after_its_assignments_keeps_each_piece():
     assert task.to_the_end()[0] == [0, 1, 2, 3]
 
 
+def test_a_silent_loop_restores_nothing_that_followed_the_step_of_an_earlier_loop():
+    def loop(task, *pieces):
+        emits(task, *pieces[task.cursor or 0 :], fails=not pieces and task.attempt == 1)
+        task.cursor = 0
+
+    def handler(task):
+        task.step("first", loop, task, "row")
+        yield "between"
+        task.step("second", loop, task)
+
+    task = Followed(handler)
+    task.one()
+    assert task.to_the_end()[0] == ["row", "between"]
+
+
+def test_an_assignment_that_does_not_move_the_cursor_skips_nothing():
+    def handler(task):
+        yield from range(task.cursor or 0, 2)
+        task.cursor = 2
+        yield "footer"
+        task.sleep("nap", 1)
+
+    assert Followed(handler).to_the_end() == ([0, 1, "footer"], 0)
+
+
 def test_plain_code_between_two_loops_in_steps_is_not_repeated():
     def loop(task, name, fails_in):
         for n in range(task.cursor or 0, 2):
@@ -490,6 +515,7 @@ def followed(parts, kills):
 @example([], ("loop", [("emit", 1), ("sleep", None)]), [], [])
 @example([], ("loop", [("step", [("step", [])]), ("step", [("emit", 2), ("emit", 3)])]), [], [8, 2])
 @example([], ("loop", [("sleep", None), ("step", [("emit", 1)])]), [], [])
+@example([], ("loop", [("emit", 1), ("step", [("sleep", None)]), ("sleep", None)]), [], [])
 @given(st.lists(PARTS, max_size=3), LOOP, st.lists(PARTS, max_size=3), KILLS)
 def test_kills_change_nothing_in_the_output_of_a_sequential_handler(before, loop, after, kills):
     parts = [*before, loop, *after]
