@@ -37,7 +37,7 @@ def lateness(client):
             "Celery": lambda seconds: celery_app.nap.delay(seconds).get(60),
         }
         try:
-            for seconds, rounds in ((0, 400), (0.3, 41), (5, 9)):
+            for seconds, rounds in ((0, 400), (0.3, 41), (5, 15)):
                 late = {name: [] for name in waits}
                 for _ in range(rounds):
                     for name, wait in waits.items():
@@ -55,7 +55,7 @@ def waiters(client):
 
     async def measure():
         async with AsyncClient.sharing(client) as aio:
-            tasks = await aio.enqueue_many([("nap", {}, {"queue": "unserved"})] * 2000)
+            tasks = await aio.enqueue_many([chronosd_app.nap.bind(0)] * 2000)
             waiting = [asyncio.create_task(aio.result(task, timeout=3600)) for task in tasks]
             await asyncio.sleep(5)
             before = load()
