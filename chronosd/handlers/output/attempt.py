@@ -4,18 +4,16 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
-from itertools import takewhile
 from typing import Any, Final
 
 import orjson
 
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.output import SPARE_FIELD, Head, stored_output
-from chronosd.broker.tasks.steps import OUTPUT_NOTE, is_result_field
+from chronosd.broker.tasks.steps import FORGOTTEN, OUTPUT_NOTE, is_error_field, is_result_field
 from chronosd.errors import SkipRetry
 from chronosd.handlers.outcome import safe_str
 from chronosd.handlers.output.log import (
-    AFTER_CURSOR,
     CHECKPOINT,
     CURSOR,
     CURSOR_SET,
@@ -58,14 +56,12 @@ class Output:
         is_resumed = Field.CURSOR in fields or any(map(is_result_field, fields))
         is_damaged = is_resumed and (head.is_damaged or not is_intact)
         self._head = Head(is_damaged=is_damaged, is_concurrent=head.is_concurrent)
-        kept = _up_to_checkpoint(stored)
+        kept = _replayable(stored, fields)
         if kept != stored or self._log.pages != pages:
             self._replace(kept)
         self._replay = Replay(kept, is_concurrent=head.is_concurrent) if self._log.pieces else None
 
         spare = entries_in([fields.get(SPARE_FIELD)] if OUTPUT_NOTE in fields else [])
-        if not head.is_concurrent and not any(entry.steps == (AFTER_CURSOR,) for entry in spare):
-            spare += _after_cursor(stored)
         self._earlier = dict(enumerate(entry for entry in kept + spare if entry.steps))
         """The pieces of earlier attempts' steps that this attempt has not reached, keyed by their order."""
         self._first_spare = len(self._earlier) - len(spare)
@@ -73,7 +69,7 @@ class Output:
         for number, entry in self._earlier.items():
             for step in entry.steps:
                 self._by_step[step].append(number)
-        self._has_new_spare = bool(spare or fields.get(SPARE_FIELD))
+        self._has_new_spare = bool(fields.get(SPARE_FIELD))
         self._emitters = {entry.steps[-1] for entry in self._earlier.values()}
         self._called: set[str] = set()
         self._loop_steps: tuple[str, ...] | None = None
@@ -101,8 +97,6 @@ class Output:
         with self._lock:
             if is_beside and not steps and not self._head.is_concurrent:
                 self._head = self._head._replace(is_concurrent=True)
-            if self._loop_steps is not None:
-                self._take(AFTER_CURSOR)
             self._marked.clear()
             if (replay := self._replay) is not None:
                 if not steps and replay.hold(entry, is_concurrent=self._head.is_concurrent):
@@ -134,7 +128,7 @@ class Output:
             self._take(step, lambda entry: entry.is_from(step))
             if self._replay is not None:
                 self._replay.withdraw(step)
-            self._replace([entry for entry in entries_in(self._log.pages) if not entry.is_from(step)])
+            self._first_changed = min(self._first_changed, self._log.remove(step))
             self._write_soon()
 
     def note_end(self, steps: tuple[str, ...], *, has_result: bool) -> None:
@@ -144,16 +138,15 @@ class Output:
                 self._repeat(steps[-1])
             if steps == self._loop_steps:
                 self._loop_steps = None
-                self._append(Entry(CURSOR_USED))
-            if has_result:
-                self.mark_checkpoint(*steps)
-
-    def mark_checkpoint(self, *steps: str) -> None:
-        """Keeps the pieces so far for the next attempt, because the last of nested steps is stored."""
-        with self._lock:
             if self._replay is not None:
                 self._replay.note_passed(*steps)
-            self._mark(CHECKPOINT + steps[0].encode())
+            if has_result:
+                self.mark_checkpoint(steps[0])
+
+    def mark_checkpoint(self, step: str) -> None:
+        """Keeps the pieces so far for the next attempt, because a step or wait is stored."""
+        with self._lock:
+            self._mark(CHECKPOINT + step.encode())
 
     def note_cursor(self, steps: tuple[str, ...], fields: Mapping[str, bytes] | None = None) -> None:
         """Notes a read of the cursor, or stores the ``fields`` that an assignment changes with the pieces."""
@@ -161,7 +154,7 @@ class Output:
             if self._loop_steps is None:
                 self._begin_loop(steps, is_resumed=fields is None)
             if fields:
-                self._end_iteration()
+                self._end_replay()
                 self._with_next_write |= fields
                 self._mark(CURSOR_SET)
                 self._write_soon()
@@ -176,19 +169,12 @@ class Output:
         if is_resumed:
             self._repeat(CURSOR)
         else:
-            self._take(CURSOR)
-            self._take(AFTER_CURSOR)
-
-    def _end_iteration(self) -> None:
-        # A resumed loop without a piece so far emits after its assignments, and has skipped the last pieces.
-        if self._loop_steps is not None:
-            self._repeat(AFTER_CURSOR)
-        self._end_replay()
+            self._take(CURSOR, lambda entry: entry.steps == (CURSOR, *steps))  # inner steps are replayed
 
     def finish(self) -> None:
         """Completes the output of a handler that has returned."""
         with self._lock:
-            self._end_iteration()
+            self._end_replay()
             self._has_new_spare |= bool(self._earlier)
             self._earlier.clear()
             self._head = self._head._replace(is_final=True)
@@ -204,10 +190,8 @@ class Output:
 
     def _take(self, step: str, is_wanted: Callable[[Entry], bool] = bool) -> list[Entry]:
         """Removes and returns the earlier pieces within a step."""
-        numbers = [n for n in self._by_step.get(step, ()) if n in self._earlier]
-        wanted = [n for n in numbers if is_wanted(self._earlier[n])]
-        if step in self._by_step:
-            self._by_step[step] = numbers
+        numbers = self._by_step.get(step, ())
+        wanted = [n for n in numbers if n in self._earlier and is_wanted(self._earlier[n])]
         self._has_new_spare |= bool(wanted) and wanted[-1] >= self._first_spare
         return [*map(self._earlier.pop, wanted)]
 
@@ -257,18 +241,17 @@ class Output:
             return fields
 
 
-def _up_to_checkpoint(entries: list[Entry]) -> list[Entry]:
-    """Removes the plain pieces after the last checkpoint."""
-    end = _last(entries, CHECKPOINT, CURSOR_SET)
-    return [entry for n, entry in enumerate(entries) if n <= end or not entry.is_plain]
-
-
-def _after_cursor(entries: list[Entry]) -> list[Entry]:
-    """Copies the plain pieces that have followed the cursor's last assignment, within its loop's step."""
-    start = _last(entries, CURSOR_SET)
-    tail = takewhile(lambda entry: entry.raw != CURSOR_USED, entries[start:] if start >= 0 else [])
-    return [Entry(entry.raw, (AFTER_CURSOR,)) for entry in tail if entry.is_plain]
-
-
-def _last(entries: list[Entry], *marks: bytes) -> int:
-    return max((n for n, entry in enumerate(entries) if entry.raw.startswith(marks)), default=-1)
+def _replayable(entries: list[Entry], fields: Mapping[str, bytes]) -> list[Entry]:
+    """Removes the plain pieces after the last checkpoint, and those of steps that will be called again."""
+    end = max(
+        (n for n, one in enumerate(entries) if one.raw.startswith((CHECKPOINT, CURSOR_SET))), default=-1
+    )
+    ended = {CURSOR, *(name.removeprefix(Field.STEP) for name in fields if is_result_field(name))}
+    ended |= {
+        name.partition(" ")[2] for name, raw in fields.items() if is_error_field(name) and raw != FORGOTTEN
+    }
+    return [
+        entry
+        for n, entry in enumerate(entries)
+        if (not ended.isdisjoint(entry.steps) if entry.steps else n <= end or not entry.is_piece)
+    ]

@@ -4,7 +4,7 @@ Besides pieces, the pages have these marks::
 
     >STEPS    the steps within which the following pieces were emitted, separated by 0x1F
     !NAME     the step or wait NAME, or one within it, has its result, or has put the task to sleep
-    <         a loop has begun to use the cursor, or the step of such a loop has ended
+    <         a loop has begun to use the cursor
     =         the cursor was set
 """
 
@@ -20,9 +20,6 @@ _LABEL: Final = b">"
 
 CURSOR: Final = "\x01"
 """The name under which the cursor acts as a step around its loop. No step can have this name."""
-
-AFTER_CURSOR: Final = "\x02"
-"""The step of the copies of the plain pieces that followed the cursor's last assignment."""
 
 _PAGE_BYTES: Final = 512
 """A page is rewritten until its pieces have this size. Several scripts read all fields of a task's hash."""
@@ -56,6 +53,9 @@ class Log:
         self.pieces = self.checksum = self.size = 0
         self._steps: tuple[str, ...] = ()
         self._page_size = 0
+        self._before_page: list[tuple[int, int, int, tuple[str, ...]]] = []
+        self._first_page: dict[str, int] = {}
+        """For each step, a page that is not after its first piece."""
         for entry in entries:
             self.append(entry)
 
@@ -65,15 +65,31 @@ class Log:
         is_piece, record = entry.is_piece, SEPARATOR + raw
         if not self.pages or (is_piece and self._page_size >= _PAGE_BYTES):
             self.pages.append(page_header(self.pieces, self.checksum))
+            self._before_page.append((self.pieces, self.checksum, self.size, self._steps))
             self._page_size = 0
         if is_piece:
             self.pieces, self.checksum = self.pieces + 1, checksum_with(raw, self.checksum)
             self._page_size += len(record)
             if steps != self._steps:
                 self._steps = steps
+                self._first_page.setdefault(steps[-1] if steps else "", len(self.pages) - 1)
                 record = SEPARATOR + _LABEL + "\x1f".join(steps).encode() + record
         self.pages[-1] += record
         self.size += len(record)
+
+    def remove(self, step: str) -> int:
+        """Removes the pieces that a step's own function has emitted. Returns the first changed page."""
+        first = self._first_page.get(step, len(self.pages))
+        if first < len(self.pages):
+            self.pieces, self.checksum, self.size, self._steps = self._before_page[first]
+            entries = entries_in(self.pages[first:], self._steps)
+            del self.pages[first:], self._before_page[first:]
+            self._page_size = _PAGE_BYTES
+            self._first_page = {name: page for name, page in self._first_page.items() if page < first}
+            for entry in entries:
+                if not entry.is_from(step):
+                    self.append(entry)
+        return max(first - 1, 0)  # a mark may have moved to the previous page
 
     def fields(self, first: int, end: int) -> dict[str, bytes]:
         """Returns the hash fields of a range of pages. Those beyond the last page are empty."""
@@ -81,10 +97,13 @@ class Log:
         return {page_field(n): pages[n] if n < len(pages) else b"" for n in range(first, end)}
 
 
-def entries_in(pages: Iterable[bytes | None]) -> list[Entry]:
-    """Parses pages. The pieces of the iterations that the cursor has passed get the step `CURSOR`."""
+def entries_in(pages: Iterable[bytes | None], steps: tuple[str, ...] = ()) -> list[Entry]:
+    """Parses pages. The pieces of the iterations that the cursor has passed get the step `CURSOR`.
+
+    ``steps`` is the origin of the pieces before the first label.
+    """
     entries: list[Entry] = []
-    steps, loop_start = tuple[str, ...](), 0
+    loop_start = 0
     for record in (record for page in pages for record in (page or b"").split(SEPARATOR)[1:]):
         if record.startswith(_LABEL):
             steps = tuple(filter(None, record[1:].decode(errors="replace").split("\x1f")))

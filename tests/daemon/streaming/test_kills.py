@@ -1,10 +1,7 @@
 """Durable streaming tasks keep their exact output while their workers are killed at random."""
 
 import asyncio
-import os
 import random
-import signal
-from contextlib import suppress
 
 import pytest
 
@@ -12,12 +9,19 @@ from chronosd import AsyncClient
 from tests.support.waiting import LONG_S
 
 HANDLERS = """
-import asyncio, time
+import asyncio, os, signal, time
+
+def die_once_after(task, piece):
+    # The other tasks of the worker are interrupted wherever they are.
+    if task.args == piece and not os.path.exists(mark := f"{os.path.dirname(__file__)}/killed-{task.id}"):
+        open(mark, "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
 
 async def say(task, name):
     for n in range(4):
         task.emit(f"{name} {n}")
         await asyncio.sleep(0.01)
+        die_once_after(task, f"{name} {n}")
 
 async def agent(task):
     yield "plan"
@@ -28,6 +32,7 @@ async def agent(task):
     for n in range(task.cursor or 0, 4):
         yield f"row {n}"
         await asyncio.sleep(0.01)
+        die_once_after(task, f"row {n}")
         task.cursor = n + 1
     yield "done"
 
@@ -44,6 +49,7 @@ def agent_sync(task):
     for n in range(task.cursor or 0, 4):
         yield f"row {n}"
         time.sleep(0.01)
+        die_once_after(task, f"row {n}")
         task.cursor = n + 1
     yield "done"
 """
@@ -69,34 +75,18 @@ def untangled(pieces):
     return [*pieces[:6], *sorted(pieces[6:14], key=lambda piece: piece[0]), *pieces[14:]]
 
 
-async def read(client, task, seen, *, reconnects):
+async def read(client, task, *, reconnects):
     """Follows a task. With ``reconnects``, each piece comes from a new stream that resumes the last one."""
     page, after = [], None
-
-    def restart():
-        page.clear()
-        seen["restarts"] += 1
-
     while True:
-        stream = client.stream(task, after=after, on_restart=restart, timeout=2 * LONG_S)
+        stream = client.stream(task, after=after, on_restart=page.clear, timeout=2 * LONG_S)
         async for piece in stream:
             page.append(piece)
-            seen["pieces"] += 1
             if reconnects:
                 break
         else:
             return page
         after = stream.id
-
-
-async def kill_workers(daemon, seen, times):
-    chance = random.Random(169)
-    for _ in range(times):
-        wanted = seen["pieces"] + chance.randrange(50, 300)
-        while seen["pieces"] < wanted:  # noqa: ASYNC110
-            await asyncio.sleep(0.005)
-        with suppress(ProcessLookupError, IndexError):
-            os.kill(chance.choice(daemon.worker_pids()), signal.SIGKILL)
 
 
 @pytest.mark.slow(in_gate=True)
@@ -106,19 +96,21 @@ def test_live_late_and_resuming_readers_have_the_exact_output(daemon, client):
     running = daemon(
         handlers=HANDLERS, config=config, workers=3, retry={"base": "10ms", "cap": "50ms"}
     ).start()
-    seen = {"pieces": 0, "restarts": 0}
+    chance = random.Random(169)
+    fatal = {
+        n: chance.choice([piece for piece in EXPECTED if " " in piece]) for n in chance.sample(range(100), 8)
+    }
 
     async def follow_all():
         async with AsyncClient.sharing(client) as aio:
-            tasks = [await aio.enqueue(kind, retention="1h") for kind in [*kinds] * 50]
-            killer = asyncio.create_task(kill_workers(running, seen, times=6))
-            live = [read(aio, task, seen, reconnects=again) for task in tasks for again in (False, True)]
-            pages = await asyncio.gather(*live)
-            await killer
-            return tasks, pages
+            tasks = await aio.enqueue_many(
+                (kind, fatal.get(n, ""), {"retention": "1h"}) for n, kind in enumerate([*kinds] * 50)
+            )
+            live = [read(aio, task, reconnects=again) for task in tasks for again in (False, True)]
+            return tasks, await asyncio.gather(*live)
 
     tasks, pages = asyncio.run(follow_all())
-    assert seen["restarts"], "no kill has hit an unfinished call"
+    assert len([*running.directory.glob("killed-*")]) == len(fatal)
     for n, task in enumerate(tasks):
         late = [*client.stream(task)]
         assert untangled(late) == EXPECTED

@@ -33,7 +33,7 @@ class Attempt:
 
     def emit(self, *pieces):
         for piece in pieces:
-            self.output.emit(piece, (), "", False, 0)
+            self.output.emit(piece, (), False, 0)
         while self.writes:
             self.bench.run(store_steps(self.bench.queue, [Stored(self.run.entry, "a", self.writes.pop()())]))
         return self

@@ -5,6 +5,7 @@ import contextvars
 import threading
 import zlib
 from collections.abc import AsyncIterator, Generator, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date
 
@@ -26,7 +27,7 @@ class Followed(Attempts):
     def __init__(self, func):
         super().__init__(func)
         self.seen, self.restarts, self.position = [], 0, Position()
-        self.writes_left, self._takes = float("inf"), []
+        self.writes_left, self.written, self._takes = float("inf"), set(), []
 
     def _next_task(self):
         task = super()._next_task()
@@ -50,6 +51,7 @@ class Followed(Attempts):
         self.writes_left -= 1
         if self.writes_left >= 0:
             self.fields.update(fields)
+            self.written.update(fields)
             self.look()
 
     def store_from_thread(self, field, value):
@@ -263,32 +265,33 @@ def test_a_further_iteration_is_not_taken_for_the_piece_after_the_loop():
     assert Followed(handler).to_the_end() == ([0, 1, 2, "exported"], 1)
 
 
-def test_a_loop_that_emits_only_after_its_assignments_keeps_each_piece():
+def test_a_silent_iteration_keeps_no_piece_of_a_failed_attempt():
     def handler(task):
-        for n in range(task.cursor or 0, 4):
-            emits(task, fails=n == 2 and task.attempt < 3)
-            task.cursor = n + 1
-            yield n
-            task.sleep(f"pause {n}", 1) if n == 3 else None
-
-    task = Followed(handler)
-    assert [type(task.one()) for _ in range(2)] == [Failed, Failed]
-    assert task.to_the_end()[0] == [0, 1, 2, 3]
-
-
-def test_a_silent_loop_restores_nothing_that_followed_the_step_of_an_earlier_loop():
-    def loop(task, *pieces):
-        emits(task, *pieces[task.cursor or 0 :], fails=not pieces and task.attempt == 1)
-        task.cursor = 0
-
-    def handler(task):
-        task.step("first", loop, task, "row")
-        yield "between"
-        task.step("second", loop, task)
+        yield "started"
+        try:
+            for n in range(task.cursor or 0, 3):
+                emits(task, fails=(n, task.attempt) == (1, 1))
+                task.cursor = n + 1
+        finally:
+            yield "finished"
 
     task = Followed(handler)
     task.one()
-    assert task.to_the_end()[0] == ["row", "between"]
+    assert task.to_the_end()[0] == ["started", "finished"]
+
+
+def test_a_repeated_step_rewrites_only_the_pages_from_its_first_piece_on():
+    def handler(task):
+        yield from ["x" * 600] * 3
+        for n in range(2):
+            with suppress(OSError):
+                rig.written.clear()
+                task.step("flaky", emits, task, n, n, fails=n == 0)
+        assert "out:3" in rig.written
+        assert "out:0" not in rig.written
+
+    rig = Followed(handler)
+    assert rig.to_the_end()[0] == [*["x" * 600] * 3, 1, 1]
 
 
 def test_an_assignment_that_does_not_move_the_cursor_skips_nothing():
@@ -299,6 +302,18 @@ def test_an_assignment_that_does_not_move_the_cursor_skips_nothing():
         task.sleep("nap", 1)
 
     assert Followed(handler).to_the_end() == ([0, 1, "footer"], 0)
+
+
+def test_a_loop_whose_cursor_was_reset_does_not_double_its_output():
+    def handler(task):
+        for n in range(task.cursor or 0, 2):
+            yield n
+            task.step(f"step {n}", emits, task, f"in {n}")
+            task.cursor = n + 1
+        task.cursor = None
+        task.sleep("nap", 1)
+
+    assert Followed(handler).to_the_end()[0] == [0, "in 0", 1, "in 1"]
 
 
 def test_plain_code_between_two_loops_in_steps_is_not_repeated():
@@ -460,7 +475,7 @@ def test_a_test_gets_the_pieces_as_their_type_and_the_result():
 
 # -- random handlers, killed at random writes --------------------------------------------------------
 
-EMIT = st.tuples(st.just("emit"), st.integers(1, 3))
+EMIT = st.tuples(st.sampled_from(["emit", "flaky"]), st.integers(1, 3))
 STEPS = st.recursive(
     EMIT, lambda inner: st.tuples(st.just("step"), st.lists(inner, max_size=3)), max_leaves=5
 )
@@ -480,6 +495,10 @@ async def perform(task, parts, path=""):
             await task.sleep(name, 1)
         elif what == "step":
             await task.step(name, perform, task, inner, name)
+        elif what == "flaky":
+            with suppress(OSError):
+                await task.step(name, emits, task, *["withdrawn".ljust(200)] * inner, fails=True)
+            await task.step(name, perform, task, [("emit", inner)], name)
         elif what == "branches":
             await asyncio.gather(*(perform(task, one, f"{name}|{k}") for k, one in enumerate(inner)))
         else:
@@ -494,8 +513,8 @@ def written(parts, path=""):
         name = f"{path}/{n}"
         if what == "emit":
             yield from (f"{name}#{k}".ljust(200) for k in range(inner))
-        elif what == "step":
-            yield from written(inner, name)
+        elif what in ("step", "flaky"):
+            yield from written(inner if what == "step" else [("emit", inner)], name)
         elif what != "sleep":
             for k, one in enumerate(inner if what == "branches" else [inner] * 3):
                 yield from written(one, f"{name}{'|' if what == 'branches' else '*'}{k}")
