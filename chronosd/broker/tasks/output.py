@@ -155,3 +155,16 @@ def stored_output(fields: Mapping[str, bytes]) -> tuple[Head, list[bytes | None]
 def stored_pieces(fields: Mapping[str, bytes]) -> list[Piece]:
     """Returns all pieces of the output in the fields of a task's hash, up to any gap."""
     return pieces_after(Position(), *stored_output(fields)) or []
+
+
+def last_pieces(fields: Mapping[str, bytes], size: int | None) -> tuple[list[bytes], int]:
+    """Returns the JSON of the pieces in about the last ``size`` bytes of the output; of all pieces for None.
+
+    The second value is the approximate size of the earlier pieces. Gaps are not detected.
+    """
+    head, pages = stored_output(fields)
+    stored = b"".join(page[page.find(SEPARATOR) :] for page in pages if page and SEPARATOR in page)
+    start = 0 if size is None else max(stored.rfind(SEPARATOR, 0, -size), 0)
+    pieces = [record for record in stored[start:].split(SEPARATOR) if record[:1] not in MARKS]
+    earlier = head.pieces - len(pieces)
+    return pieces, max(start - 3 * earlier, earlier) if start else 0  # without separators and quotes

@@ -148,16 +148,19 @@ class Output:
         with self._lock:
             self._mark(CHECKPOINT + step.encode())
 
-    def note_cursor(self, steps: tuple[str, ...], fields: Mapping[str, bytes] | None = None) -> None:
-        """Notes a read of the cursor, or stores the ``fields`` that an assignment changes with the pieces."""
+    def use_cursor(self, steps: tuple[str, ...], *, resumes: bool) -> None:
+        """Notes a use of the cursor in ``steps``. A loop's first use ``resumes`` it, or begins it anew."""
         with self._lock:
             if self._loop_steps is None:
-                self._begin_loop(steps, is_resumed=fields is None)
-            if fields:
-                self._end_replay()
-                self._with_next_write |= fields
-                self._mark(CURSOR_SET)
-                self._write_soon()
+                self._begin_loop(steps, is_resumed=resumes)
+
+    def move_cursor(self, fields: Mapping[str, bytes]) -> None:
+        """Stores the hash fields of a new cursor together with the pieces so far."""
+        with self._lock:
+            self._end_replay()
+            self._with_next_write |= fields
+            self._mark(CURSOR_SET)
+            self._write_soon()
 
     def _begin_loop(self, steps: tuple[str, ...], *, is_resumed: bool) -> None:
         self._loop_steps, replay = steps, self._replay

@@ -3,21 +3,27 @@
 from collections.abc import Callable
 from typing import Any
 
+from chronosd.handlers.signature import is_async_handler, piece_type
 from chronosd.task import running_task
 
 
-def emitting(generate: Callable[..., Any], piece_type: Any, *, is_async: bool) -> Callable[..., Any]:
+def emitting(func: Any, generate: Callable[..., Any]) -> Callable[..., Any]:
     """Returns a function that runs a generator function to its end, in the current task.
 
     Each ``yield`` acts as a call of `chronosd.Task.emit` in its place. So an error of ``emit`` is raised
     inside the generator, and runs its ``except`` and ``finally`` blocks.
+
+    Args:
+        func: the generator function, whose annotation has the type of the pieces.
+        generate: ``func``, or a function that calls it.
     """
+    wanted = piece_type(func)
 
     def open_output() -> Callable[[Any], None]:
         task = running_task.get()
         assert task is not None, "only attempts call the handlers"
         steps = task._open()
-        steps.open_output().piece_type = piece_type
+        steps.open_output().piece_type = wanted
         return steps.emit
 
     def call(*args: Any, **kwargs: Any) -> Any:
@@ -40,7 +46,7 @@ def emitting(generate: Callable[..., Any], piece_type: Any, *, is_async: bool) -
                 return
             error = _error_of(emit, piece)
 
-    return call_async if is_async else call
+    return call_async if is_async_handler(func) else call
 
 
 def _error_of(emit: Callable[[Any], None], piece: Any) -> BaseException | None:

@@ -213,7 +213,7 @@ def test_a_piece_of_another_type_is_an_error(one):
         next(iter(one.client.stream(one.client.enqueue("many", 1), type=Row)))
 
 
-@pytest.mark.parametrize("task_id", ["nobody", "", "\ud800", "of another kind"])
+@pytest.mark.parametrize("task_id", ["unknown", "", "\ud800", "of another kind"])
 def test_an_unknown_task_is_not_found(one, pieces, task_id):
     one.client.enqueue("many", 1, task_id="of another kind")
     with pytest.raises(TaskNotFound):
@@ -312,7 +312,7 @@ def test_server_sent_events_have_ids_that_resume(one, events):
 def test_server_sent_events_end_with_the_state_and_without_the_error(one, events):
     failed = events(one.client.stream(one.client.enqueue("flaky", max_retry=0)))
     assert failed[1:] == ['event: end\ndata: "archived"\n\n']
-    assert events(one.client.stream("nobody")) == ["event: end\ndata: null\n\n"]
+    assert events(one.client.stream("unknown")) == ["event: end\ndata: null\n\n"]
 
 
 def test_silent_server_sent_events_get_comments(client, events, monkeypatch):
