@@ -70,6 +70,8 @@ class Stream[T]:
     ) -> None:
         if not isinstance(after, str | None):
             raise InvalidTask(f"after: must be the id of a stream, a string (got {ascii(after)[:60]})")
+        if on_restart is not None and not callable(on_restart):
+            raise InvalidTask(f"on_restart: must be a function (got {ascii(on_restart)[:60]})")
         self._core, self._task, self._queue, self._kind = core, task, queue, kind
         self._task_id = id_and_queue_of(task, queue)[0]
         self._type = Any if piece_type is None else piece_type
@@ -83,6 +85,8 @@ class Stream[T]:
         return str(self._position)
 
     def __iter__(self) -> Iterator[T]:
+        if inspect.iscoroutinefunction(self._on_restart):
+            raise InvalidTask("on_restart: `for` cannot await an async function; use `async for`")
         for batch in self._batches():
             if batch.pieces is None:
                 self._restart()

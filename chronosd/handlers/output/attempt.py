@@ -10,7 +10,7 @@ import orjson
 
 from chronosd.broker.keys import Field
 from chronosd.broker.tasks.output import SPARE_FIELD, Head, stored_output
-from chronosd.broker.tasks.steps import FORGOTTEN, OUTPUT_NOTE, is_error_field, is_result_field
+from chronosd.broker.tasks.steps import FORGOTTEN, OUTPUT_NOTE, is_error_field, is_note_field, is_result_field
 from chronosd.errors import SkipRetry
 from chronosd.handlers.outcome import safe_str
 from chronosd.handlers.output.log import (
@@ -249,12 +249,8 @@ def _replayable(entries: list[Entry], fields: Mapping[str, bytes]) -> list[Entry
     end = max(
         (n for n, one in enumerate(entries) if one.raw.startswith((CHECKPOINT, CURSOR_SET))), default=-1
     )
+    kept = [entry for n, entry in enumerate(entries) if n <= end or not entry.is_plain]
+    if any(is_error_field(name) and not is_note_field(name) and fields[name] != FORGOTTEN for name in fields):
+        return kept  # a step without a result may replay its error, so `note_call` decides
     ended = {CURSOR, *(name.removeprefix(Field.STEP) for name in fields if is_result_field(name))}
-    ended |= {
-        name.partition(" ")[2] for name, raw in fields.items() if is_error_field(name) and raw != FORGOTTEN
-    }
-    return [
-        entry
-        for n, entry in enumerate(entries)
-        if (not ended.isdisjoint(entry.steps) if entry.steps else n <= end or not entry.is_piece)
-    ]
+    return [entry for entry in kept if not entry.steps or not ended.isdisjoint(entry.steps)]

@@ -163,6 +163,15 @@ def test_an_async_on_restart_is_awaited(one):
     assert seen == ["restart", 0]
 
 
+def test_an_on_restart_that_would_not_run_is_rejected(client):
+    async def on_restart(): ...
+
+    with pytest.raises(InvalidTask, match="on_restart: must be a function"):
+        client.stream("id", on_restart=[])
+    with pytest.raises(InvalidTask, match="async for"):
+        next(iter(client.stream("id", on_restart=on_restart)))
+
+
 def test_a_failure_follows_the_last_piece(one, pieces):
     values = pieces(one.client.stream(one.client.enqueue("flaky", max_retry=0)))
     assert next(values) == "try 1"

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import enum
 import threading
 import zlib
 from collections.abc import AsyncIterator, Generator, Iterator
@@ -121,6 +122,19 @@ def test_waits_cause_no_restart_and_keep_the_first_form_of_each_piece():
         yield f"d{task.attempt}"
 
     assert Followed(handler).to_the_end() == (["a1", "in one", "b1", "c2", "d3"], 0)
+
+
+def test_steps_whose_names_are_members_of_an_enum_keep_their_pieces():
+    names = enum.Enum("Name", {"GOOD": "good", "BAD": "bad", "NAP": "nap"}, type=str)
+
+    def handler(task):
+        yield f"a{task.attempt}"
+        task.step(names.GOOD, emits, task, "in good")
+        with suppress(OSError):
+            task.step(names.BAD, emits, task, "in bad", fails=True)
+        task.sleep(names.NAP, 1)
+
+    assert Followed(handler).to_the_end() == (["a1", "in good", "in bad"], 0)
 
 
 def test_a_step_that_is_called_again_withdraws_only_its_own_pieces():
