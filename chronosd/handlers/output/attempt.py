@@ -118,17 +118,24 @@ class Output:
         except Exception as error:  # the application's serialisers may raise anything
             raise SkipRetry(f"the output cannot be stored: {safe_str(error)}") from error
 
-    def note_call(self, step: str) -> None:
-        """Withdraws the pieces of a step's earlier call, because its function is about to be called."""
+    def note_call(self, step: str, *, has_cursor: bool) -> None:
+        """Withdraws the pieces of a step's earlier call, because its function is about to be called.
+
+        With a cursor, the pieces of the iterations that the function will skip stay.
+        """
+
+        def is_withdrawn(entry: Entry) -> bool:
+            return entry.steps[-1:] == (step,) and not (has_cursor and entry.steps[0] == CURSOR)
+
         with self._lock:
             self._called.add(step)
             if step not in self._emitters:
                 return
             self._emitters.remove(step)
-            self._take(step, lambda entry: entry.is_from(step))
+            self._take(step, is_withdrawn)
             if self._replay is not None:
-                self._replay.withdraw(step)
-            self._first_changed = min(self._first_changed, self._log.remove(step))
+                self._replay.withdraw(is_withdrawn)
+            self._first_changed = min(self._first_changed, self._log.remove(step, is_withdrawn))
             self._write_soon()
 
     def note_end(self, steps: tuple[str, ...], *, has_result: bool) -> None:

@@ -8,7 +8,7 @@ Besides pieces, the pages have these marks::
     =         the cursor was set
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from chronosd.broker.tasks.output import MARKS, SEPARATOR, checksum_with, page_field, page_header
@@ -39,10 +39,6 @@ class Entry(NamedTuple):
     @property
     def is_plain(self) -> bool:
         return not self.steps and self.is_piece
-
-    def is_from(self, step: str) -> bool:
-        """Whether a step's own function has emitted the piece, and repeats it if it is called again."""
-        return self.steps[-1:] == (step,) and self.steps[0] != CURSOR
 
 
 class Log:
@@ -77,8 +73,8 @@ class Log:
         self.pages[-1] += record
         self.size += len(record)
 
-    def remove(self, step: str) -> int:
-        """Removes the pieces that a step's own function has emitted. Returns the first changed page."""
+    def remove(self, step: str, is_withdrawn: Callable[[Entry], bool]) -> int:
+        """Removes pieces that a step's own function has emitted. Returns the first changed page."""
         first = self._first_page.get(step, len(self.pages))
         if first < len(self.pages):
             self.pieces, self.checksum, self.size, self._steps = self._before_page[first]
@@ -87,7 +83,7 @@ class Log:
             self._page_size = _PAGE_BYTES
             self._first_page = {name: page for name, page in self._first_page.items() if page < first}
             for entry in entries:
-                if not entry.is_from(step):
+                if not is_withdrawn(entry):
                     self.append(entry)
         return max(first - 1, 0)  # a mark may have moved to the previous page
 

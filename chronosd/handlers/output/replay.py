@@ -6,6 +6,7 @@ before on its way to each checkpoint.
 """
 
 from collections import Counter, deque
+from collections.abc import Callable
 
 from chronosd.handlers.output.log import CHECKPOINT, CURSOR, CURSOR_USED, Entry
 
@@ -53,10 +54,10 @@ class Replay:
             is_equal, self._count = self._stretches.popleft()[1] == self._count, 0
             self._stretches = self._stretches if is_equal else None
 
-    def withdraw(self, step: str) -> None:
+    def withdraw(self, is_withdrawn: Callable[[Entry], bool]) -> None:
         """Forgets the pieces of a step's earlier call."""
-        self.entries = [entry for entry in self.entries if not entry.is_from(step)]
-        self._of_steps = Counter({entry: n for entry, n in self._of_steps.items() if not entry.is_from(step)})
+        self.entries = [entry for entry in self.entries if not is_withdrawn(entry)]
+        self._of_steps = Counter({entry: n for entry, n in self._of_steps.items() if not is_withdrawn(entry)})
 
 
 def _stretches(entries: list[Entry]) -> deque[tuple[str, int]]:

@@ -330,6 +330,29 @@ def test_a_loop_whose_cursor_was_reset_does_not_double_its_output():
     assert Followed(handler).to_the_end()[0] == [0, "in 0", 1, "in 1"]
 
 
+@pytest.mark.parametrize("is_caught", [True, False])
+def test_a_step_that_is_called_again_without_a_cursor_withdraws_its_whole_loop(is_caught):
+    def pull(task, fails):
+        for n in range(task.cursor or 0, 2):
+            task.emit(n)
+            task.cursor = n + 1
+        task.cursor = None
+        emits(task, fails=fails)
+
+    def handler(task):
+        if task.cursor is None:
+            yield "head"
+        if is_caught:
+            with suppress(OSError):
+                task.step("pull", pull, task, fails=True)
+        task.step("pull", pull, task, fails=task.attempt == 1 and not is_caught)
+        task.sleep("nap", 1)
+
+    task = Followed(handler)
+    task.one()
+    assert task.to_the_end()[0] == ["head", 0, 1]
+
+
 def test_plain_code_between_two_loops_in_steps_is_not_repeated():
     def loop(task, name, fails_in):
         for n in range(task.cursor or 0, 2):
