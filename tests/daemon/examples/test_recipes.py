@@ -1,13 +1,11 @@
-"""The manual's recipes for pausing a kind, limiting a queue and encrypting arguments, with their limits."""
+"""The manual's recipes for limiting a queue and encrypting arguments, with their limits."""
 
 import base64
 import itertools
 import os
 import runpy
-import shlex
 
 import pytest
-import yaml
 
 from chronosd import Kind, hooks
 from chronosd.task import State
@@ -26,25 +24,6 @@ from handlers import Account, verify
 with Client.from_config("chronos.yaml", timeout={LONG_S}) as client:
     print(client.enqueue(verify.bind(Account(iban="{IBAN}")), retention="1h").id)
 """
-
-
-@pytest.mark.slow
-def test_a_paused_kind_waits_while_other_kinds_run(daemon, client, inspector):
-    kinds = {"handlers": {"crm:sync": "handlers:job", "mail": "handlers:job"}}
-    one = daemon(handlers="def job(task): return task.kind", config=kinds).start()
-    reload, pause, resume = (
-        shlex.split(line, comments=True)[1:] for line in recipe("flow", "sh", "crm:sync").splitlines()
-    )
-    old_workers = one.worker_pids()
-    one.write_config(kinds | yaml.safe_load(recipe("flow", "yaml", "crm:sync")))
-    one.run_command(*reload).check_returncode()
-    one.run_command(*pause).check_returncode()
-    one.wait_workers(1, without=old_workers)
-    paused, other = (client.enqueue(kind, retention="1h") for kind in ("crm:sync", "mail"))
-    assert client.result(other, timeout=LONG_S) == "mail"
-    assert inspector.show_task("default", paused.id).state is State.PENDING
-    one.run_command(*resume).check_returncode()
-    assert client.result(paused, timeout=LONG_S) == "crm:sync"
 
 
 @pytest.mark.usefixtures("in_project")

@@ -48,6 +48,9 @@ queue resume unserved --key a
 queue limit unserved --key a --reset
 queue drop-index unserved
 task rm keyed --yes
+queue pause old --kind count
+queue resume old --kind count
+queue resume old --holds
 queue pause old
 queue resume old
 task ls default scheduled

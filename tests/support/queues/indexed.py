@@ -5,7 +5,7 @@ from typing import Any
 from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.tasks import consume, enqueue, finish
 from chronosd.broker.tasks.consume import Fetched
-from chronosd.broker.tasks.holds import hold_scope, hold_tasks
+from chronosd.broker.tasks.holds import end_holds, hold_scope, hold_tasks, pause_kind
 from chronosd.broker.tasks.index import Maintained, maintain_index, store_key_limits
 from chronosd.broker.tasks.options import Flow
 from tests.support.queues.bench import Bench
@@ -67,6 +67,12 @@ class Indexed:
         """Holds tasks, as a worker does after the task ``task_id`` has raised `RateLimited`."""
         facts: dict[str, Any] = {"reason": "429", "task_id": task_id, "delay_s": duration_s}
         self.bench.run(hold_tasks(self.queue, hold_scope(kind, key), duration_s, **facts))
+
+    def end_holds(self) -> bool:
+        return self.bench.runner.drive(end_holds(self.queue))
+
+    def pause_kind(self, kind: str, is_paused: bool = True) -> bool:
+        return self.bench.runner.drive(pause_kind(self.queue, kind, is_paused))
 
     def maintain(self) -> Maintained | None:
         """Runs maintenance passes until the index has caught up.

@@ -185,6 +185,6 @@ def test_parked_tasks_are_not_offered(hosts, bench):
     assert hosts.q.fetch() == []
     host = hosts.start()
     assert hosts.offers == []
-    bench.run(end_holds(bench.queue))
+    bench.runner.drive(end_holds(bench.queue))
     hosts.run(1, host)
     assert hosts.offers == [{"q": 2}]

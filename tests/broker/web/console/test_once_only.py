@@ -27,7 +27,7 @@ TESTED_ELSEWHERE = {
 }
 SETS_A_STATE = {
     *("pause", "resume", "pause-key", "resume-key", "limit-key", "pause-schedule", "resume-schedule"),
-    *("scale", "quiet", "fetch", "cancel-workflow", "dismiss-job"),
+    *("scale", "quiet", "fetch", "cancel-workflow", "dismiss-job", "pause-kind", "resume-kind", "end-holds"),
 }
 """An older page asks for the same state as a new one."""
 DOES_NOT_DEPEND_ON_THE_PAGE = {"run-schedule", "restart", "profile"}
