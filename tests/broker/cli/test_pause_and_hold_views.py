@@ -239,6 +239,7 @@ def test_a_paused_kind_counts_and_alerts_like_a_paused_key(q, inspector, pauses,
         inspector.pause_key("default", "a")
     if "kind" in pauses:
         inspector.pause_kind("default", "mail" if pauses[1:] else "crm")
+    q.hold("unrelated")
     assert q.fetch() == []
     assert inspector.queue_stats("default").oldest_pending_s >= 2000
     found = findings(inspector)
