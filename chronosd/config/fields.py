@@ -73,6 +73,7 @@ def spellings(word: str) -> list[str]:
 
 
 Whole = Annotated[int, Strict(), BeforeValidator(as_number)]
+Number = Annotated[float, Strict(), Field(allow_inf_nan=False), BeforeValidator(as_number)]
 Share = Annotated[float, Strict(), Field(ge=0, le=1, allow_inf_nan=False), BeforeValidator(as_number)]
 Flag = Annotated[bool, Strict(), BeforeValidator(_as_boolean)]
 Word = BeforeValidator(_as_word)

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from chronosd.config.schedule_times import time_problem
+from chronosd.config.schedule_times import end_problem, time_problem
 from chronosd.errors import EnqueueError, InvalidPayload
 from chronosd.handlers.handler import Handler, Middleware
 from chronosd.handlers.outcome import UnknownArguments
@@ -99,6 +99,8 @@ class Consistency:
         for name, schedule in self.config.schedules.items():
             if problem := time_problem(schedule.rule):
                 self.problem(f"schedules.{name}.{'start' if schedule.start else 'cron'}", problem)
+            elif problem := end_problem(schedule):
+                self.problem(f"schedules.{name}.end", problem)
             if handler := self.handlers.get(schedule.kind):
                 try:
                     handler.validate(encode_args(schedule.args))

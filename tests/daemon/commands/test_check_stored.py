@@ -74,6 +74,7 @@ def test_each_harmful_change_is_found_wherever_its_task_is_stored(daemon, client
         client.enqueue_group(Group().add("new_default", {"a": 1}).on_complete(kind, args))
         client.schedule(kind, kind, args, every="24h")
     client.enqueue("removed", queue="elsewhere")
+    client.schedule("ended", "removed", every="24h", end="2020-01-01")
 
     report = check(one)
     found = by_kind(report)
@@ -83,12 +84,12 @@ def test_each_harmful_change_is_found_wherever_its_task_is_stored(daemon, client
         assert misfit["counts"] == {"stored schedule": 1, "unfinished task": 4}
         assert misfit["example"] == {"queue": "default", "id": kind}
         assert misfit["is_error"]
-    assert (report["read"], report["other_queues"]) == (5 * len(CHANGES), ["elsewhere"])
+    assert (report["read"], report["other_queues"]) == (5 * len(CHANGES) + 1, ["elsewhere"])
 
     skipped = one.run_command("check", "--stored", *(f"--skip={kind[:-1]}*" for kind in found))
     assert (skipped.returncode, skipped.stdout.splitlines()[-1]) == (
         0,
-        "read 55 tasks and schedules: no errors",
+        "read 56 tasks and schedules: no errors",
     )
 
 

@@ -98,7 +98,7 @@ def test_a_start_in_code_keeps_its_instant(times, spec):
         ({"every": "3d", "start": 1_800_000_000}, "start: must be a date and time"),
         ({"every": "3d", "start": datetime(2027, 1, 1, 1, 2, 3, 456)}, "start: must be a fixed time"),
         ({"cron": "@daily", "start": "2027-01-01"}, "start: cannot be combined with cron"),
-        ({"every": "3d", "timezone": "UTC"}, "unless start is set"),
+        ({"every": "3d", "timezone": "UTC"}, "unless start or end is set"),
         ({"start": "2027-01-01"}, "requires either cron or every"),
     ],
 )

@@ -69,3 +69,15 @@ def test_a_zone_needs_a_name(own_application):
         assert schedule.config.timezone == name
     with pytest.raises(InvalidTask, match="timezone: must be the name of a time zone"):
         handler("k", cron="0 9 * * *", timezone=timezone(timedelta(hours=1)))(lambda: None)
+
+
+@pytest.mark.integration
+def test_check_shows_the_end_and_the_delay(file):
+    (file.parent / "scheduled.py").write_text(TASKS + "f.schedule('over', every=9, end='2020-01-01')")
+    file.write_text(FILE + "  s: {kind: k, every: 1d, start: 2100-01-01, end: 2100-01-02, spread: 1h}")
+    printed = CliRunner().invoke(check, ["-c", str(file)], catch_exceptions=False).stdout
+    lines = {line.split()[0]: line for line in printed.splitlines() if line}
+    assert lines["over"].endswith(" ended")
+    assert lines["s"].endswith("until 2100-01-02T00:00:00+00:00, delayed by 37m 45s")  # printf s | sha256sum
+    facts = json.loads(CliRunner().invoke(check, ["-c", str(file), "--json"]).stdout)
+    assert facts["schedules"]["s"]["next_times"] == [4_102_444_800]

@@ -40,8 +40,8 @@ def test_a_cron_in_a_zone_and_an_interval_are_read_into_rules() -> None:
         ),
         (
             ["a: {kind: k, every: 1h, timezone: UTC}"],
-            "8:27: schedules.a.timezone: cannot be combined with every unless start is set, because an"
-            " interval has no time zone",
+            "8:27: schedules.a.timezone: cannot be combined with every unless start or end is set,"
+            " because an interval has no time zone",
         ),
         (
             ['a: {kind: k, cron: "@daily", start: 2027-01-01}'],

@@ -603,3 +603,29 @@ def test_a_wrong_call_is_rejected_with_the_reason(any_client: Client) -> None:
     with pytest.raises(PayloadTooLarge, match="the limit is 65536"):
         any_client.schedule("s", "k", {"text": "x" * 65536}, every="1h")
     assert not any_client.unschedule("s")
+
+
+def test_no_daemon_reads_an_ended_schedule_again(client: Client, stage: Stage) -> None:
+    end = datetime.fromtimestamp(stage.run(server.time()) + HOUR / 2, UTC)
+    client.schedule("s", "k", every="1h", end=end)
+    stage.make_due("s")
+    stage.fire()
+    assert (len(stage.pending()), stage.info("s").has_ended) == (1, True)
+    assert stage.run(read_stored(stage.queue)).earliest > datetime(3000, 1, 1, tzinfo=UTC).timestamp()
+    assert client.unschedule("s")
+    assert stage.keys() == 0
+
+
+def test_an_ended_schedule_needs_no_handler(client: Client, stage: Stage) -> None:
+    client.schedule("ended", "removed", every="1h", end="2020-01-01")
+    client.schedule("live", "removed", every="1h", end="2100-01-01")
+    defect_of = Deployed(["default"], {"k": PublishedKind()}).defect
+    found, _ = stage.runner.drive(find_defects(stage.queue, defect_of, math.inf))
+    assert [(affected.name, affected.count) for affected in found] == [("live", 1)]
+
+
+def test_an_end_that_has_passed_gets_a_warning(any_client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    any_client.schedule("live", "k", every="1h", end="2100-01-01")
+    any_client.schedule("s", "k", every="1h", end="2020-01-01")
+    warnings = [message for message in caplog.messages if ": end: " in message]
+    assert warnings == ["schedule s: end: has passed, so the schedule does not fire"]

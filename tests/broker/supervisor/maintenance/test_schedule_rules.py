@@ -338,7 +338,7 @@ RULES = {
     "override of max_retry": (
         partial(is_rejected, every="1h", max_retry=0),
         False,
-        Differs("code", True, "`function.schedule` overrides only `key`, `priority` and `expires`"),
+        Differs("code", True, "`function.schedule` overrides only `key`, `priority`, `cost` and `expires`"),
     ),
     "new declaration": (
         partial(options, redeclared="max_retry=7"),

@@ -3,18 +3,23 @@
 import html
 import json
 import re
+from dataclasses import replace
 
 import pytest
+from click.testing import CliRunner
 
 from chronosd import Client
 from chronosd.broker.admin.kinds import Publication, PublishedKind
 from chronosd.broker.tasks.beat import BeatEntry, entry_id, note_sent, publish_entries
 from chronosd.broker.tasks.outcomes import keep_outcome
 from chronosd.broker.tasks.schedule import enqueue_now, fire
+from chronosd.cli.schedule import ls
 from chronosd.config import cron
 from chronosd.config.load import parse
+from chronosd.config.schedule_window import Window
 from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
 from chronosd.web.console.app import build
+from chronosd.web.console.schedules import _next_day
 from tests.support.interfaces.schedule_rows import last_task, listed, rows
 from tests.support.interfaces.visitor import Visitor
 from tests.support.queues.ended import add, record
@@ -181,3 +186,28 @@ def test_the_page_computes_no_occurrences_that_it_does_not_show(bench, bench_url
     monkeypatch.setattr(cron.Cron, "next_after", lambda rule, at: asked.append(at) or next_after(rule, at))
     assert "yearly" in rows(bench_url, bench.namespace.prefix)
     assert len(asked) <= 2  # for the chart, on the day before the occurrence
+
+
+def test_the_page_and_the_listing_show_the_end_and_the_delay(bench, bench_url, client):
+    client.schedule("s", KIND, cron="@hourly", queue="q", spread="1h", end="2100-01-01 12:00")
+    client.schedule("stored", KIND, cron="@hourly", queue="q", end="2020-01-01 12:00")
+    look(bench, replace(SCHEDULE, window=Window(end_at=1_577_880_000)))
+    cells = rows(bench_url, bench.namespace.prefix)
+    assert cells["s"][1].endswith("until 1 Jan 2100 delayed by 37m 45s")  # printf s | sha256sum
+    assert (cells["stored"][2], cells["tick"][2]) == ("ended", "ended")
+    assert "no daemon serves" not in cells["stored"][0]
+    printed = CliRunner().invoke(ls, ["--redis", bench_url, "--namespace", bench.namespace.prefix]).stdout
+    lines = {line.split()[0]: line for line in printed.splitlines()}
+    assert lines["s"].endswith("until 2100-01-01T12:00:00+00:00, delayed by 37m 45s")
+    assert re.search(r" ended .* stored, until 2020-01-01T12:00:00\+00:00$", lines["stored"])
+    assert " ended " in lines["tick"]
+
+
+@pytest.mark.parametrize("spec", ["* * * * *", "0 * * * *"])
+def test_the_chart_of_the_next_day_stops_at_the_end(spec):
+    midnight = 1_800_057_600
+    whole, cut, more = (
+        _next_day(spec, "", midnight, midnight // 900, midnight + s) for s in (10**6, 1, 3601)
+    )
+    assert whole == _next_day(spec, "", midnight, midnight // 900)
+    assert len({whole.path, cut.path, more.path}) == 3
