@@ -17,7 +17,7 @@ local function list_holds(holds, reasons, paused, now_us)
   -- A kind sorts before its marks, which have its score. One step for each score therefore skips any number of marks.
   local rows, mark = {}, nil
   for _ = 1, MAX_SCORES do
-    local score = redis.call('ZREVRANGEBYSCORE', holds, below, after, 'LIMIT', 0, 1, 'WITHSCORES')[2]
+    local score = redis.call('ZRANGE', holds, below, after, 'BYSCORE', 'REV', 'LIMIT', 0, 1, 'WITHSCORES')[2]
     if not score or #rows == MAX_LISTED then break end
     local left_ms = math.ceil((score - now_us) / 1000)
     for _, scope in ipairs(redis.call('ZRANGEBYSCORE', holds, score, score, 'LIMIT', 0, MAX_LISTED - #rows)) do
