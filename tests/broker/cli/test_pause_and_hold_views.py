@@ -189,13 +189,14 @@ def test_with_django_a_name_covers_its_priority_levels(bencher, bench_url, names
     high.add("_1", kind="crm")
     high.hold("crm")
     assert "queue default.high, kind crm: paused" in run("pause default --kind crm")
+    assert "crm held for" in run("ls")
     assert "queue default.high: holds ended" in run("resume default --holds")
     assert high.fetch() == []
     run("resume default --kind crm")
     assert high.fetch() == ["_1"]
 
 
-def test_every_view_shows_a_paused_kind_beside_its_hold(q, run, inspector, bench_url, namespace):
+def test_every_view_shows_a_paused_kind_beside_its_hold(q, run, inspector, anna, bench_url, namespace):
     q.add("a1", kind="crm")
     q.pause_kind("crm")
     q.hold("crm")
@@ -204,6 +205,7 @@ def test_every_view_shows_a_paused_kind_beside_its_hold(q, run, inspector, bench
     assert "crm paused" in page(bench_url, namespace, "/")
     assert "crm is paused" in page(bench_url, namespace, "/queues/default")
     assert "queue resume default --kind crm" in run("show default")
+    assert 'value="resume-kind"' in anna.get("/tasks/default/a1").text
     assert "its kind 'crm' is paused" in shown(bench_url, namespace, "a1")
     reasons, finding = why(inspector, "a1"), findings(inspector)["key-paused"]
     assert list(reasons) == ["key-paused", "held"]
