@@ -32,4 +32,6 @@ CHANGES = (
     Change("declare one function twice for one kind, with different options or schedules"),
     Change("return a generator from a handler whose result is not kept"),
     Change("declare a schedule both here and in chronos-go 1.4 or later"),
+    Change("call `task.run` or `task.first` in a task with a key or priority"),
+    Change("end holds with `queue resume` or `Inspector.resume`"),
 )

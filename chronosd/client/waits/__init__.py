@@ -5,6 +5,7 @@ is over, through the task's client::
 
     waiter       the three methods
     children     enqueues the children of a task, and reads how they have ended
+    inheritance  gives the children their parent's key and priority
     signals      reads the values of signals
     races        waits for the first of several children and signals
     requests     lets these modules make requests from sync and async handlers alike

@@ -1,4 +1,4 @@
-"""The manual's recipes for limiting a queue and encrypting arguments, with their limits."""
+"""The manual's recipes for limiting a queue, encrypting arguments and waiting for existing tasks."""
 
 import base64
 import itertools
@@ -7,7 +7,7 @@ import runpy
 
 import pytest
 
-from chronosd import Kind, hooks
+from chronosd import Kind, TaskFailed, hooks
 from chronosd.task import State
 from chronosd.testing import assert_idempotent
 from tests.support.apps.application import own_application  # noqa: F401 - a fixture
@@ -166,3 +166,19 @@ def test_a_handler_in_the_main_thread_can_refuse_to_run_again_after_a_stop(daemo
     wait_until((one.directory / "started").exists)
     assert one.stop() == 0
     assert client.status(task).state is State.ARCHIVED
+
+
+def test_a_task_waits_for_existing_tasks_and_fails_if_one_has_failed_or_is_gone(daemon, client, inspector):
+    source = recipe("workflows", "python", "report:merge").replace('"2s"', '"50ms"')
+    source += '\n@handler("invert", max_retry=0, retention="1h")\ndef invert(n: int) -> float: return 1 / n\n'
+    daemon(handlers=source, config={"handlers": ["handlers"]}).start()
+    early, late, failed = (
+        client.enqueue("invert", {"n": n}, delay=delay).id for n, delay in ((2, 0), (4, "1h"), (0, 0))
+    )
+    merged = client.enqueue("report:merge", {"ids": [early, late]})
+    wait_until(lambda: client.status(merged).state is State.RETRY)
+    inspector.run_task(late)
+    assert client.result(merged, timeout=LONG_S) == [0.5, 0.25]
+    for task_id in (failed, "mistyped"):
+        with pytest.raises(TaskFailed, match=f"task {task_id} has failed, or is gone"):
+            client.result(client.enqueue("report:merge", {"ids": [early, task_id]}), timeout=LONG_S)

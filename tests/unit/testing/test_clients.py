@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from chronosd import AsyncClient, Client, Inspector, connect, default_async_client
+from chronosd import AsyncClient, Client, Inspector, RetryIn, State, connect, default_async_client
 from chronosd.testing import AsyncRecordingClient, RecordingClient, Succeeded
 
 
@@ -54,3 +54,25 @@ def test_a_recording_client_cannot_share_a_real_one():
 def test_an_inspector_cannot_share_a_recording_client():
     with pytest.raises(TypeError, match="needs a server"):
         Inspector.sharing(RecordingClient())
+
+
+def test_unfinished_lists_the_recorded_tasks_of_a_key_that_have_not_ended():
+    def nap(task):
+        raise RetryIn("1h", charge=False)
+
+    recording = RecordingClient()
+    later = recording.enqueue("k", {"n": 1}, key=7, queue="mail", delay="1h", priority=2)
+    now = recording.enqueue("k", key="7")
+    recording.cancel(recording.enqueue("k", key=7))
+    recording.enqueue("k", key=8)
+    first, second = recording.unfinished(key=7)
+    assert (first.id, first.queue, first.kind, first.state) == (later.id, "mail", "k", State.SCHEDULED)
+    assert (first.args, first.key, first.priority) == ({"n": 1}, "7", 2)
+    assert first.at == pytest.approx(first.enqueued_at + 3600, abs=60)
+    assert (second.id, second.state, second.at) == (now.id, State.PENDING, None)
+    assert recording.unfinished(key=7, queue="mail") == [first]
+
+    inline = RecordingClient(inline=True, handlers={"nap": nap, "k": lambda task: None})
+    inline.enqueue("k", key=7)
+    napping = inline.enqueue("nap", key=7)
+    assert [(task.id, task.state) for task in inline.unfinished(key=7)] == [(napping.id, State.RETRY)]

@@ -1,4 +1,4 @@
-"""The recording clients check and record the limits and pauses of single keys."""
+"""The recording clients check and record the limits and pauses of single keys and kinds."""
 
 import asyncio
 
@@ -21,6 +21,16 @@ def test_the_calls_of_a_handler_and_of_both_clients_are_recorded():
     assert (limit.own_limit.rate_limit, resume.action) == ("10/s", "resume")
     with pytest.raises(InvalidTask, match="tasks without a key"):
         client.enqueue("send")
+
+
+def test_the_pause_of_a_kind_is_recorded():
+    client = RecordingClient()
+    assert [client.pause_kind("mail", "send"), client.pause_kind("mail", "send")] == [True, False]
+    assert asyncio.run(AsyncRecordingClient.sharing(client).pause_kind("crm", "send"))
+    assert [client.resume_kind("mail", "send"), client.resume_kind("mail", "send")] == [True, False]
+    assert client.paused_kinds == {("crm", "send")}
+    with pytest.raises(InvalidTask, match="kind: must not be empty"):
+        client.pause_kind("mail", "")
 
 
 def test_an_inline_client_rejects_what_the_queue_of_its_file_does_not_support(tmp_path):

@@ -448,3 +448,10 @@ def test_a_recorded_task_that_was_not_run_can_be_cancelled() -> None:
         client.cancel(info.id)
     inline = RecordingClient(inline=True, handlers={"k": lambda task: None})
     assert inline.cancel(inline.enqueue("k").id) is Cancellation.ENDED
+
+
+def test_a_made_task_has_the_given_priority_and_time_of_enqueueing():
+    at, before = datetime(2027, 1, 1, tzinfo=UTC), datetime.now(UTC)
+    task = make_task(None, priority=3, enqueued_at=at)
+    assert (task.priority, task.enqueued_at) == (3, at)
+    assert before <= make_task(None).enqueued_at <= datetime.now(UTC)

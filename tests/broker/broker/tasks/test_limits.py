@@ -45,7 +45,7 @@ def server_us(bench: Bench) -> int:
     [("100/s", 1e4), ("6/m", 1e7), ("1/h", 3.6e9), ("1/d", 8.64e10), ("3/s", 1e6 / 3)],
 )
 def test_a_rate_is_the_time_between_two_starts(rate: str, interval_us: float) -> None:
-    assert at(rate) == Limit(0, pytest.approx(interval_us))
+    assert at(rate).interval_us == pytest.approx(interval_us)
 
 
 def test_a_queue_without_limits_has_no_limit() -> None:
