@@ -10,12 +10,20 @@ from chronosd.broker.commands import BATCH, BATCH_BYTES, Operation, call, redis_
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.task import SET_STATES, State
 
-_STATES = (State.SCHEDULED, State.RETRY, State.PENDING, State.ACTIVE, State.RETRY)
-"""The order in which tasks pass through the states, so that a task that moves meanwhile is rarely missed."""
+_STATES = (State.PENDING, State.ACTIVE, State.RETRY, State.SCHEDULED, State.PENDING, State.ACTIVE)
+"""The order of the reads. The stream is read twice, because tasks enter and leave the sets during a scan."""
 
 
 def unfinished(namespace: Namespace, key: str, queue_name: str | None) -> Operation[list[ListedTask]]:
     """Returns the unfinished tasks with a key, oldest first, in one queue or in all. Raises BrokerError."""
+    # A second pass confirms an empty result: a task's successor may have entered a queue after it was read.
+    for _ in range(2):
+        if found := (yield from _read_queues(namespace, key, queue_name)):
+            break
+    return sorted(found, key=lambda task: task.enqueued_at or 0)
+
+
+def _read_queues(namespace: Namespace, key: str, queue_name: str | None) -> Operation[list[ListedTask]]:
     names = (yield from queue_names(namespace)) if queue_name is None else [queue_name]
     queues = [namespace.queue(name) for name in names]
     # A task with a key enables its queue's index, which lasts while the queue has an unfinished task.
@@ -26,7 +34,7 @@ def unfinished(namespace: Namespace, key: str, queue_name: str | None) -> Operat
             for row in (yield from (_scan_set if state in SET_STATES else _read_stream)(queue, state, key)):
                 task = yield from describe_briefly(queue, *row)
                 found[task.queue, task.id] = task
-    return sorted(found.values(), key=lambda task: task.enqueued_at or 0)
+    return [*found.values()]
 
 
 def _scan_set(queue: QueueKeys, state: State, key: str) -> Operation[list[ListingRow]]:

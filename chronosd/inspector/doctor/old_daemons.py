@@ -9,10 +9,12 @@ from chronosd.broker.admin.daemons import Daemon
 from chronosd.broker.admin.kinds import running_kinds
 from chronosd.broker.admin.partial_reads import if_reachable
 from chronosd.broker.admin.stale_schedules import SCAN_S, scan_stored
+from chronosd.broker.admin.stored_schedules import ENDED, Stored
 from chronosd.broker.admin.timetable import registered
-from chronosd.broker.commands import Operation, redis_command, send
+from chronosd.broker.commands import Operation, number, redis_command, send
 from chronosd.broker.keys import Namespace, QueueKeys
 from chronosd.broker.shared_reads import SharedRead
+from chronosd.broker.tasks.schedule import Schedule
 from chronosd.config.command_line import command
 from chronosd.config.schedule_window import Window
 from chronosd.errors import BrokerRefused
@@ -53,6 +55,10 @@ class OldDaemonCheck:
         ]
 
     def _used_options(self, queue: QueueKeys) -> Operation[set[str]]:
+        def visit(stored: Stored, schedule: Schedule) -> None:
+            if number(stored.score) < ENDED:  # otherwise no daemon reads it again
+                used.update(_options_of(schedule.window, schedule.options.cost))
+
         used: set[str] = set()
         with suppress(BrokerRefused):  # a key of another type, which is a finding of its own
             if (yield from send(redis_command("HEXISTS", queue.flow, "costs"))):
@@ -64,11 +70,7 @@ class OldDaemonCheck:
             for entry in (yield from self._declared.get()) or ():
                 used.update(_options_of(entry.window) if entry.queue == queue.name else ())
             # An old daemon drops a stored schedule's cost, so the queue's flag does not show that.
-            yield from scan_stored(
-                queue,
-                lambda _, schedule: used.update(_options_of(schedule.window, schedule.options.cost)),
-                time.monotonic() + SCAN_S,
-            )
+            yield from scan_stored(queue, visit, time.monotonic() + SCAN_S)
         return used
 
 

@@ -263,6 +263,13 @@ def test_two_operators_pause_and_resume_a_kind(q, inspector, anna, bob):
     assert "Kind k was not paused" in submit(bob, second)
 
 
+def test_resuming_a_paused_kind_as_a_key_names_the_right_command(q, run):
+    q.limit({"crm": KeyLimit(5)})
+    q.add("a1", kind="crm")
+    q.pause_kind("crm")
+    assert "queue resume default --kind crm" in run("resume default --key crm")
+
+
 def test_the_name_of_a_kind_is_escaped(q, bench_url, namespace):
     q.pause_kind(kind := "<b>x")
     q.hold(kind)

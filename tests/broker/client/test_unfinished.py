@@ -1,11 +1,14 @@
 """``unfinished`` lists the tasks of one key in all states and queues."""
 
 import asyncio
+import itertools
+from functools import partial
 from uuid import UUID
 
 import pytest
 
 from chronosd import AsyncClient, Chain, Client, InvalidTask, State
+from chronosd.broker.admin.unfinished import unfinished
 from chronosd.broker.key_limits import KeyLimit
 from chronosd.broker.tasks import finish
 from tests.support.queues.indexed import Indexed
@@ -92,6 +95,44 @@ def test_more_tasks_than_a_page_are_listed_once_each(queue, client):
     found = client.unfinished(key="a")
     assert len(found) == len(states(found)) == 2600
     assert {task.key for task in found} == {"a"}
+
+
+def moved_during(queue, round_trip, move):
+    """Lists the tasks of the key ``a``, and calls ``move`` before one round trip; None if it has fewer."""
+    steps, replies = unfinished(queue.bench.namespace, "a", None), None
+    number = -1
+    while True:
+        number += 1
+        try:
+            commands = steps.send(replies)
+        except StopIteration as end:
+            return end.value if number > round_trip else None
+        if number == round_trip:
+            move()
+        replies = [queue.bench.run(command) for command in commands]
+
+
+@pytest.mark.parametrize("move", ["retry", "wake", "successor"])
+def test_one_move_at_any_moment_does_not_hide_the_work_of_a_key(queue, client, move):
+    def wake():
+        queue.bench.forward(State.RETRY)
+
+    def succeed():
+        queue.done("a1")
+        client.enqueue("next", queue="earlier", key="a")
+
+    for round_trip in itertools.count():
+        queue.redis.delete(*queue.redis.keys(f"{queue.bench.namespace.prefix}:{{*"))
+        queue = Indexed(queue.bench)
+        queue.add("a1")
+        queue.fetch()
+        if move == "wake":
+            queue.retry("a1")
+        moves = {"retry": partial(queue.retry, "a1", 600), "wake": wake, "successor": succeed}
+        if (found := moved_during(queue, round_trip, moves[move])) is None:
+            break
+        assert found, round_trip
+    assert round_trip > 5
 
 
 def test_a_chain_appears_as_its_current_task(client):

@@ -71,7 +71,7 @@ def test_all_attempts_have_the_time_of_the_enqueue(form):
 
 PAGES = """
 import asyncio
-from chronosd import Group, current_task, handler
+from chronosd import Group, Signal, current_task, handler
 from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
@@ -88,6 +88,19 @@ async def book() -> int:
     for number in range(40):
         group.add(page.bind(number))
     return sum(await current_task().run("pages", group))
+
+@handler("stuck")
+async def stuck() -> None:
+    ledger.write("start", current_task().id)
+    await asyncio.sleep(0.05)
+
+@handler("race", retention="1h")
+async def race(timeout: str) -> str | None:
+    group = Group()
+    for _ in range(2000):
+        group.add(stuck.bind())
+    winner, _ = await current_task().first("race", {"done": group, "stop": Signal("stop")}, timeout=timeout)
+    return winner
 """
 
 
@@ -96,6 +109,21 @@ def test_subtasks_obey_the_limit_of_their_tenant_on_two_daemons(daemon, client):
     daemons = [daemon(handlers=PAGES, config=config).start() for _ in range(2)]
     assert client.result(client.enqueue("book", key="acme"), timeout=LONG_S) == 780
     assert most_at_once(one.ledger for one in daemons) == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "winner"), [({"key": "acme"}, "stop"), ({"key": "acme"}, None), ({"priority": 5}, "stop")]
+)
+def test_a_signal_or_timeout_reaches_a_parent_before_its_pending_subtasks_run(
+    daemon, client, options, winner
+):
+    one = daemon(handlers=PAGES, config={"handlers": ["handlers"], "concurrency": 1}).start()
+    task = client.enqueue("race", {"timeout": "1h" if winner else "1s"}, **options)
+    if winner:
+        wait_until(one.ledger.starts)
+        client.signal(task, "stop")
+    assert client.result(task, timeout=LONG_S) == winner
+    assert len(one.ledger.starts()) < 2000
 
 
 def test_the_pause_of_a_tenant_and_its_unfinished_tasks_cover_subtasks(daemon, client):

@@ -3,6 +3,7 @@
 import math
 import pickle
 
+import numpy
 import pytest
 
 from chronosd import Chain, InvalidTask, Kind, connect, handler
@@ -15,12 +16,13 @@ def ask(prompt: str, max_tokens: int = 100) -> None:
 
 
 @pytest.mark.parametrize(
-    ("cost", "counted"), [(None, 1), (0, 1), (0.2, 1), (7, 7), (7.01, 8), (10**12, 10**12)]
+    ("cost", "counted"),
+    [(None, 1), (0, 1), (0.2, 1), (7, 7), (7.01, 8), (numpy.int64(5), 5), (10**12, 10**12)],
 )
 def test_a_cost_is_rounded_up_and_counts_at_least_once(cost, counted):
     client = RecordingClient()
     client.enqueue("ask", cost=cost)
-    client.enqueue(Kind("ask", cost=lambda args: args["n"]), {"n": cost})
+    client.enqueue(Kind("ask", cost=lambda args: args and cost), {"n": 1})
     assert [record.cost for record in client.enqueued] == [counted, counted]
 
 

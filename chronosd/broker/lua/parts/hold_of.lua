@@ -1,6 +1,7 @@
 -- Part of other scripts. Finds the hold that covers a waiting task; see holds.
 --#include index_member
 local hold_ends, held_bytes = {}, 0 -- a cache by scope, and the message bytes that were read to find kinds
+local lapsed = {} -- the scopes that were found to have ended, but may still have parked tasks
 
 -- Returns KIND \1 KEY for the task of a key's member of `waiting`, and the end of its hold; nothing if it is not held.
 local function hold_of(prefix, key, member, at_us)
@@ -13,6 +14,7 @@ local function hold_of(prefix, key, member, at_us)
   if not hold_ends[scope] then
     local ends = redis.pcall('ZMSCORE', string.sub(prefix, 1, -3) .. 'holds', kind, scope)
     hold_ends[scope] = math.max(tonumber(ends[1]) or 0, tonumber(ends[2]) or 0)
+    if ends[2] and hold_ends[scope] <= at_us then lapsed[#lapsed + 1] = scope end
   end
   if hold_ends[scope] > at_us then return scope, hold_ends[scope] end
 end

@@ -6,6 +6,7 @@ from contextlib import closing
 
 import pytest
 
+from chronosd import Client
 from chronosd.broker import server
 from chronosd.broker.admin.inspect import queue_stats
 from chronosd.broker.connection.sync_runner import SyncRunner
@@ -334,3 +335,36 @@ def test_resuming_a_kind_wakes_all_its_ordered_keys(q):
     assert start_all(q) == []
     q.pause_kind("crm", False)
     assert len(wait_until(lambda: not q.fetch(500) and q.running)) == MANY
+
+
+def test_no_new_task_overtakes_a_parked_task_of_its_key_while_many_keys_return(q):
+    def add(number):
+        tasks = [
+            q.bench.new(f"{key}-{number}", kind="crm")._replace(flow=Flow(key=f"k{key}"))
+            for key in range(500)
+        ]
+        q.bench.run(enqueue.enqueue(q.queue, tasks))
+
+    q.pause_kind("crm")
+    add(0)
+    wait_until(lambda: q.fetch(10) or q.redis.zcard(q.queue.parked) == 500)
+    q.pause_kind("crm", False)
+    add(1)
+    order = q.drain()
+    assert len(order) == 1000
+    assert [key for key in range(500) if order.index(f"{key}-1") < order.index(f"{key}-0")] == []
+
+
+def test_the_parked_tasks_of_a_paused_key_return_when_their_kind_is_resumed(q, bench_url):
+    """Otherwise the ended pause stays in ``holds``, and ``--burst`` waits for it for ever."""
+    ids = [f"a{number}" for number in range(1500)]
+    q.pause_kind("crm")
+    q.add(*ids, kind="crm")
+    wait_until(lambda: q.fetch(10) or q.redis.zcard(q.queue.parked) == 1500)
+    with Client(bench_url, namespace=q.bench.namespace.prefix, timeout=LONG_S) as client:
+        client.pause_key("q", "a")
+        q.pause_kind("crm", False)
+        assert [q.fetch(10) for _ in range(5)] == [[]] * 5
+        assert q.bench.run(first_hold_end(q.queue)) is None
+        client.resume_key("q", "a")
+    assert q.fetch(100) == ids[:100]

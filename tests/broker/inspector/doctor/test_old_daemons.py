@@ -73,6 +73,12 @@ def test_other_daemons_are_not_reported(announce, client, inspector, daemon):
     assert ignored(inspector) == []
 
 
+def test_a_stored_schedule_that_has_ended_is_not_reported(announce, client, inspector):
+    announce("old")
+    client.schedule("over", "report", queue="q", cron="0 3 * * *", end="2020-01-01")
+    assert not ignored(inspector)
+
+
 def test_a_key_of_the_wrong_type_does_not_end_the_examination(announce, bench, client, inspector):
     announce("a-1")
     client.schedule("s", "k", every="1h", queue="q")
