@@ -71,7 +71,7 @@ def test_all_attempts_have_the_time_of_the_enqueue(form):
 
 PAGES = """
 import asyncio
-from chronosd import Group, Signal, current_task, handler
+from chronosd import Group, Signal, TaskFailed, current_task, handler
 from tests.support.apps.ledger import Ledger
 
 ledger = Ledger.of_environment()
@@ -94,13 +94,35 @@ async def stuck() -> None:
     ledger.write("start", current_task().id)
     await asyncio.sleep(0.05)
 
-@handler("race", retention="1h")
-async def race(timeout: str) -> str | None:
+def many():
     group = Group()
     for _ in range(2000):
         group.add(stuck.bind())
-    winner, _ = await current_task().first("race", {"done": group, "stop": Signal("stop")}, timeout=timeout)
+    return group
+
+@handler("race", retention="1h")
+async def race(timeout: str) -> str | None:
+    winner, _ = await current_task().first("race", {"done": many(), "stop": Signal("stop")}, timeout=timeout)
     return winner
+
+@handler("fail", max_retry=0, key=False)
+async def fail() -> None:
+    raise ValueError
+
+@handler("both", retention="1h")
+async def both() -> str:
+    try:
+        async with asyncio.TaskGroup() as branches:
+            branches.create_task(current_task().run("many", many()))
+            branches.create_task(current_task().run("fail", fail.using(delay=1).bind()))
+    except* TaskFailed:
+        pass
+    return "stopped"
+
+@handler("gather", retention="1h")
+async def gather() -> int:
+    ledger.write("parent", current_task().id)
+    return sum(await asyncio.gather(*(current_task().run(f"p{n}", page.bind(n)) for n in range(8))))
 """
 
 
@@ -124,6 +146,18 @@ def test_a_signal_or_timeout_reaches_a_parent_before_its_pending_subtasks_run(
         client.signal(task, "stop")
     assert client.result(task, timeout=LONG_S) == winner
     assert len(one.ledger.starts()) < 2000
+
+
+def test_the_failure_of_one_child_reaches_a_parent_before_its_other_subtasks_run(daemon, client):
+    one = daemon(handlers=PAGES, config={"handlers": ["handlers"], "concurrency": 1}).start()
+    assert client.result(client.enqueue("both", key="acme"), timeout=LONG_S) == "stopped"
+    assert len(one.ledger.starts()) < 2000
+
+
+def test_a_parent_that_only_collects_results_is_not_replayed_for_each(daemon, client):
+    one = daemon(handlers=PAGES, config={"handlers": ["handlers"], "queues": QUEUES}).start()
+    assert client.result(client.enqueue("gather", key="acme"), timeout=LONG_S) == 28
+    assert len(one.ledger.entries("parent")) < 5
 
 
 def test_the_pause_of_a_tenant_and_its_unfinished_tasks_cover_subtasks(daemon, client):

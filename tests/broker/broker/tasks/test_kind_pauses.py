@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from chronosd import Client
+from chronosd import Client, State
 from chronosd.broker import server
 from chronosd.broker.admin.inspect import queue_stats
 from chronosd.broker.connection.sync_runner import SyncRunner
@@ -28,6 +28,7 @@ from chronosd.broker.tasks.options import Flow
 from chronosd.config.schema import JanitorConfig
 from chronosd.errors import ChronosError, InvalidTask
 from tests.support.queues.indexed import Indexed
+from tests.support.servers.monitor import Monitor
 from tests.support.servers.plain_client import connect
 from tests.support.waiting import LONG_S, wait_until
 
@@ -368,3 +369,39 @@ def test_the_parked_tasks_of_a_paused_key_return_when_their_kind_is_resumed(q, b
         assert q.bench.run(first_hold_end(q.queue)) is None
         client.resume_key("q", "a")
     assert q.fetch(100) == ids[:100]
+
+
+@pytest.mark.parametrize("is_parked", [False, True])
+def test_a_woken_parent_starts_first_in_its_key_once(q, is_parked):
+    q.add(*(f"a{number}" for number in range(50)))
+    q.pause_kind("crawl", is_parked)
+    q.add("a-parent", kind="crawl")
+    q.redis.hset(q.queue.task("a-parent"), "rank", "parent")
+    if is_parked:
+        assert q.fetch(2) == ["a0", "a1"]
+        q.pause_kind("crawl", False)
+    assert q.fetch(1) == ["a-parent"]
+    q.retry("a-parent")
+    q.bench.forward(State.RETRY)
+    assert q.drain()[-1] == "a-parent"
+
+
+def test_a_fetch_that_parks_many_keys_does_not_return_parked_tasks_for_each(q, redis_url):
+    def add(kind, **options):
+        tasks = [
+            q.bench.new(f"{kind}{key}-{number}", kind=kind)._replace(flow=Flow(key=f"k{key}", **options))
+            for number in range(3 if kind == "a" else 1)
+            for key in range(160)
+        ]
+        q.bench.run(enqueue.enqueue(q.queue, tasks))
+
+    q.pause_kind("a")
+    add("a")
+    wait_until(lambda: q.fetch(100) or q.redis.zcard(q.queue.parked) == 480)
+    q.pause_kind("b")
+    add("b", priority=5)
+    q.pause_kind("a", False)
+    with Monitor(redis_url.removeprefix("unix://")) as seen:
+        assert len(q.fetch(1)) == 1
+    passes = [words for words in seen.commands if words[:2] == ["ZRANGEBYSCORE", q.queue.holds]]
+    assert 1 <= len(passes) <= 10
