@@ -161,8 +161,8 @@ def test_a_parent_that_only_collects_results_is_not_replayed_for_each(daemon, cl
 
 
 def test_the_pause_of_a_tenant_and_its_unfinished_tasks_cover_subtasks(daemon, client):
+    client.pause_key("other", "a")  # first, because an idle worker may start one more task
     daemon(config=CONFIG).start()
-    client.pause_key("other", "a")
     task = client.enqueue(jobs.parent.using(key="a").bind("other queue"))
     expected = [("tenant:parent", State.RETRY), ("tenant:plain", State.PENDING)]
     wait_until(lambda: [(task.kind, task.state) for task in client.unfinished(key="a")] == expected)
