@@ -3,6 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
+from chronosd.broker.tasks.consume import FlowFacts
 from chronosd.ipc.board import Board
 from chronosd.ipc.tally import cells_needed
 from chronosd.worker import spread
@@ -16,7 +17,7 @@ def test_a_new_task_makes_the_worker_fetch_again(bench, bench_url, monkeypatch):
     board = Board.create(None, 8, consumer="w", queues=["q"], tally_cells=cells_needed(1))
     queues = {"q": {"per_key": {"ordered": True}}}
     worker = make_worker(board, namespace=bench.namespace.prefix, redis_url=bench_url, queues=queues)
-    ended = SimpleNamespace(queue=0, key_slot=b"a", cpu_s=1.0)
+    ended = SimpleNamespace(queue=0, flow=FlowFacts(slot=b"a"), cpu_s=1.0)
     worker.spreader.review({0: [ended]}, (), is_core_busy=True)
     assert worker.spreader.queue == 0
     worker.watcher.report(0, SimpleNamespace(newest=b"0-0", tasks=[]))

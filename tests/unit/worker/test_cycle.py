@@ -8,6 +8,7 @@ from typing import Any, cast
 
 import pytest
 
+from chronosd.broker.tasks.consume import FlowFacts
 from chronosd.ipc.board import Board
 from chronosd.ipc.tally import cells_needed
 from chronosd.worker.cycle import compose_cycle
@@ -112,7 +113,7 @@ def test_a_paused_queue_is_not_asked_whatever_was_offered_of_it(rig: Rig) -> Non
 def test_the_slots_of_ended_tasks_are_released_even_if_nothing_is_fetched(rig: Rig) -> None:
     rig.worker.controls.key_limited = {FREE}
     rig.worker.entries.runs = {
-        (FREE, b"%d-0" % i): SimpleNamespace(key_slot=slot) for i, slot in enumerate([b"a", b""])
+        (FREE, b"%d-0" % i): SimpleNamespace(flow=FlowFacts(slot=slot)) for i, slot in enumerate([b"a", b""])
     }
     rig.worker.mode.is_fetching = False
     rig.ends(3, FREE)

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from chronosd.broker.tasks.consume import FlowFacts
 from chronosd.broker.tasks.limits import Limit
 from chronosd.ipc.board import Board
 from chronosd.ipc.tally import cells_needed
@@ -67,7 +68,7 @@ class Rig:
 def run(queue, cpu_s=0.0, is_async=False):
     handler = SimpleNamespace(is_async=is_async)
     return SimpleNamespace(
-        queue=queue, key_slot=b"a" if queue == KEYED else b"", cpu_s=cpu_s, handler=handler
+        queue=queue, flow=FlowFacts(slot=b"a" if queue == KEYED else b""), cpu_s=cpu_s, handler=handler
     )
 
 
