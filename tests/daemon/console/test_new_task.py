@@ -396,4 +396,5 @@ def test_without_the_key_nothing_is_imported_or_read_for_the_form(daemon, redis_
     imported = re.findall(r"\| +(chronosd\.\S+)", one.log_text())
     assert "chronosd.web.console.kinds" in imported
     assert not [name for name in imported if re.search(r"new_task|inspector\.(enqueue|drafting)", name)]
-    assert ["HGETALL", f"{namespace}:kinds"] not in seen.commands
+    # only what clients send: the worker's script reads that key whenever it renews its declarations
+    assert not [line for line in seen.sent if f'"HGETALL" "{namespace}:kinds"' in line]
