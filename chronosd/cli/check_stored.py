@@ -12,6 +12,7 @@ from rich.progress import Progress
 from chronosd.broker.admin.inspect import queue_names
 from chronosd.broker.connection.runners import sync_runner
 from chronosd.broker.keys import Namespace
+from chronosd.cli.check_unserved import UnservedQueue, unserved_queues
 from chronosd.cli.toolkit import failure
 from chronosd.cli.toolkit.options import find_server
 from chronosd.cli.toolkit.output import note, print_json, shown
@@ -50,16 +51,21 @@ def check_stored(
                     " namespace, or omit --stored before the first deployment"
                 )
             fit.scan(runner, namespace, on_page=show)
+            others = [name for name in names if name not in fit.queues]
+            unserved = unserved_queues(config, runner, namespace, others)
     except ChronosError as error:
         return {"error": failure.explain(error), "code": failure.code_of(error)}
     misfits = sorted(
         fit.misfits.values(), key=lambda misfit: (not misfit.is_error, -sum(misfit.counts.values()))
     )
     return {
-        "ok": not any(misfit.is_error for misfit in misfits),
+        "ok": not any(misfit.is_error for misfit in misfits)
+        and not any(queue.is_error for queue in unserved),
         "read": fit.read,
-        "unchecked": dict(+fit.unchecked),
-        "other_queues": [name for name in names if name not in fit.queues],
+        "unchecked": {sort: counts.total() for sort, counts in fit.unchecked.items()},
+        "unchecked_names": {sort: dict(counts.most_common()) for sort, counts in fit.unchecked.items()},
+        "other_queues": others,
+        "unserved": [asdict(queue) for queue in unserved],
         "misfits": [asdict(misfit) for misfit in misfits],
     }
 
@@ -75,10 +81,15 @@ def print_stored(report: dict[str, Any], warnings: Sequence[str], as_json: bool)
         note(f"warning: {warning}")
     for misfit in (Misfit(**fields) for fields in report["misfits"]):
         click.echo(f"{'error' if misfit.is_error else 'warning'}: {shown(misfit)}")
-    if others := report["other_queues"]:
+    unserved = [UnservedQueue(**fields) for fields in report["unserved"]]
+    for queue in unserved:
+        if queue.is_error:
+            click.echo(f"error: {shown(queue.error)}")
+    if others := [str(queue) for queue in unserved if not queue.is_error]:
         click.echo(f"not read, because this file does not serve them: {shown(first_names(others, 10))}")
-    for what, count in report["unchecked"].items():
-        click.echo(f"not checked: {UNCHECKED[what]}: {count}")
+    for sort, counts in report["unchecked_names"].items():
+        names = [f"{name} ({count})" for name, count in counts.items()]
+        click.echo(f"not checked: {UNCHECKED[sort]}: {shown(first_names(names, 10))}")
     verdict = "no errors" if report["ok"] else "this code cannot run all of them"
     click.echo(f"read {report['read']} tasks and schedules: {verdict}")
     return int(not report["ok"])

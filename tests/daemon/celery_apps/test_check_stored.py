@@ -25,6 +25,31 @@ def test_a_call_is_checked_as_delay_checks_it_and_a_pickle_is_not_loaded(project
     assert (done.returncode, report["unchecked"]) == (1, {"celery": 1})
 
 
+MODEL = """
+import pydantic
+
+class Order(pydantic.BaseModel):
+    id: int
+    price: int
+
+@app.task(name="bill", pydantic=True)
+def bill(order: Order): ...
+"""
+
+
+@pytest.mark.slow(in_gate=True)
+def test_a_task_that_validates_models_is_named_as_not_checked(project):
+    daemon = project(workers=1, more=MODEL)
+    daemon.script("""
+        app.send_task("bill", [{"id": 1}])
+        found = None
+    """)
+    assert (
+        "pydantic=True, or have later tasks: kind 'bill' (1)"
+        in daemon.run_command("check", "--stored").stdout
+    )
+
+
 @pytest.mark.slow
 def test_a_reload_checks_an_application_that_gevent_has_patched(project):
     daemon = project(workers=1, worker_pool="gevent").start()

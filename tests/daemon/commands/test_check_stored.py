@@ -5,7 +5,7 @@ import json
 import pytest
 from redis import Redis
 
-from chronosd import Chain, Client, Group, State
+from chronosd import Chain, Client, Group, Inspector, State
 from tests.support.apps.django_project import run_in_project, write_project
 from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until
@@ -132,6 +132,7 @@ def test_the_steps_of_a_waiting_task_are_checked_without_running_it(daemon, clie
         (False, "has stored a step that its source does not call")
     ]
     assert report["unchecked"] == {"steps": 1}
+    assert ": step 'untyped' of kind 'fulfil' (1)\n" in one.run_command("check", "--stored").stdout
 
     one.write_handlers("import socket" + code(noted="socket.socket"))
     assert "'note' (pydantic cannot validate a result of type" in by_kind(check(one))["fulfil"]["problem"]
@@ -214,6 +215,59 @@ def test_a_dead_letter_gets_only_a_warning(daemon, client, inspector):
     wait_until(lambda: inspector.find_task(task.id).state is State.ARCHIVED)
     misfit = by_kind(check(one, code=0))["narrowed"]
     assert (misfit["is_error"], misfit["counts"]) == (False, {"dead letter": 1})
+
+
+def test_a_renamed_queue_fails_if_no_other_daemon_serves_its_tasks(daemon, fresh_server, namespace):
+    def start(queues):
+        one = daemon(handlers=NEW_CODE, config=CONFIG | {"queues": queues}, redis_url=fresh_server.url)
+        before = len(inspector.daemons())
+        one.start()
+        wait_until(lambda: len([found for found in inspector.daemons() if found.queues]) > before)
+        return one
+
+    with Redis.from_url(fresh_server.url) as redis:
+        redis.execute_command("ACL", "SETUSER", "reader", "on", ">pw", "~*", "+@read", "+@connection")
+    as_reader = ("--redis", fresh_server.url.replace("://", "://reader:pw@"))
+    options = {"namespace": namespace, "timeout": LONG_S}
+    with Client(fresh_server.url, **options) as client, Inspector(fresh_server.url, **options) as inspector:
+        client.enqueue_many([("new_default", {"a": 1}, {"queue": "mail", "delay": "1h"})] * 50)
+        client.schedule("digest", "new_default", {"a": 1}, every="24h", queue="mail")
+        client.enqueue("of_go", queue="foreign")
+        one = start(["mail", "empty"])
+        one.write_config(CONFIG | {"queues": ["email"]})
+        done = one.run_command("check", "--stored", *as_reader)
+        assert done.returncode == 1
+        assert "error: queue 'mail' has 50 unfinished tasks and 1 stored schedule, and only" in done.stdout
+        assert "does not serve them: foreign (1 unfinished task)\n" in done.stdout
+
+        other = start(["mail"])
+        assert [(queue["queue"], queue["tasks"]) for queue in check(one, code=0)["unserved"]] == [
+            ("mail", 50),
+            ("foreign", 1),
+        ]
+        assert other.stop() == 0
+        assert not check(one)["ok"]
+
+
+def test_the_steps_of_large_tasks_are_read_in_small_replies(daemon, fresh_server, namespace):
+    steps = {f"step:part {number}": b'"%b"' % (b"x" * 60_000) for number in range(130)}
+    with Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client:
+        tasks = client.enqueue_many([("parts", {}, {"delay": "1h"})] * 8)
+    with Redis.from_url(fresh_server.url) as redis:
+        for task in tasks:
+            redis.hset(f"{namespace}:{{default}}:t:{task.id}", mapping={"steps": 1, **steps})
+        code = """
+def part() -> int: ...
+
+@handler("parts")
+def parts():
+    for number in range(130):
+        current_task().step(f"part {number}", part)
+"""
+        one = daemon(handlers=PRELUDE + code, config={"handlers": ["handlers"]}, redis_url=fresh_server.url)
+        before = redis.info("memory")["used_memory"]
+        assert by_kind(check(one))["parts"]["counts"] == {"unfinished task": 8}
+        assert redis.info("memory")["used_memory_peak"] < 1.3 * before
 
 
 def test_a_server_without_queues_does_not_pass(daemon):
