@@ -4,7 +4,7 @@
 -- ARGV     1 task key prefix  2 the kind
 -- Returns  the count
 --#include hold_of
-local waiting, kind, MAX_KEYS, MAX_HELD_BYTES = KEYS[1], ARGV[2], 1000, 4 * 1024 * 1024
+local waiting, kind, MAX_KEYS = KEYS[1], ARGV[2], 1000
 local total = redis.call('ZLEXCOUNT', KEYS[3], '[' .. kind .. '\1', '(' .. kind .. '\2')
 local limits = key_limits_in(redis.call('HGET', KEYS[4], 'limits'))
 if not (limits and limits.per_key and limits.per_key.is_ordered) then return total end

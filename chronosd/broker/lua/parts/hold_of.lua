@@ -1,6 +1,7 @@
 -- Part of other scripts. Finds the hold that covers a waiting task; see holds.
 --#include index_member
 local hold_ends, held_bytes = {}, 0 -- a cache by scope, and the message bytes that were read to find kinds
+local MAX_HELD_BYTES = 4 * 1024 * 1024 -- beyond these bytes, a script that only counts stops asking
 local lapsed = {} -- the scopes that were found to have ended, but may still have parked tasks
 
 -- Returns KIND \1 KEY for the task of a key's member of `waiting`, and the end of its hold; nothing if it is not held.

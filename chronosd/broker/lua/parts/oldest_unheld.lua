@@ -1,7 +1,7 @@
 -- Part of other scripts. Finds the oldest waiting entry that no hold delays. It reads the index, because any number of
 -- held entries may precede that entry in the stream. A held task that no worker has reached yet counts as waiting.
 --#include hold_of
-local MAX_LINES, MAX_HELD_BYTES = 1000, 4 * 1024 * 1024
+local MAX_LINES = 1000
 
 -- Returns the entry's id, or nil. `next_entry` is the first entry that is not indexed, if any. Only the first task of
 -- each key and level is read. If MAX_LINES of them are all held, the result is `fallback`.
