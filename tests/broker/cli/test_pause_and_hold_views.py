@@ -254,7 +254,9 @@ def test_two_operators_pause_and_resume_a_kind(q, inspector, anna, bob):
     def pause(operator, kind):
         return submit(operator, [*button(operator.get("/queues/default"), "pause-kind"), ("kind", kind)])
 
-    assert "Not done: no handler is known for kind 'kk' (did you mean 'k'?)" in pause(anna, "kk")
+    refused = anna.post("/do", [*button(anna.get("/queues/default"), "pause-kind"), ("kind", "kk")]).text
+    assert "Not done: no handler is known for kind 'kk' (did you mean 'k'?)" in html.unescape(refused)
+    assert '<input name="kind" value="kk"' in refused
     assert "Kind k is paused" in pause(anna, "k ")
     assert "Kind k was already paused" in pause(bob, "k")
     assert inspector.queue_stats("default").paused_kinds == ("k",)

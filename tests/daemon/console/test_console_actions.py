@@ -292,7 +292,7 @@ def test_selected_tasks_that_were_completed_or_replaced_after_the_question_are_s
     client.enqueue("mail:send", task_id="b", **options)
     has(inspector, "reused", completed=1)
     press(page, "Run 4 tasks")
-    says(page, "2 tasks are pending now; 2 others are skipped, because of a change")
+    says(page, "2 tasks were queued to run; 2 others are skipped, because of a change")
     has(inspector, "reused", scheduled=1, completed=3)
 
 
@@ -362,7 +362,7 @@ def test_selected_tasks_are_run_and_deleted_together(
         page.locator("td input[type=checkbox]").nth(place).check()
     press(page, "Run again")
     press(page, "Run 2 tasks")
-    says(page, "2 tasks are pending now")
+    says(page, "2 tasks were queued to run")
     has(inspector, "selected", archived=3)
     page.locator("td input[type=checkbox]").nth(1).check()
     press(page, "Delete")
@@ -397,7 +397,7 @@ def test_a_discarded_failure_is_not_shown_as_a_success(tab: Tab, shop: Daemon, c
     page = tab()
     log_in(page, shop, f"tasks/scheduled/{task.id}")
     press(page, "Run now")
-    says(page, "may have failed|has not finished yet")
+    says(page, "may have failed|was queued to run")
     wait_until(lambda: client.status(task).state is None)
 
 
@@ -493,7 +493,7 @@ def test_a_schedule_runs_now(tab: Tab, shop: Daemon, inspector: Inspector) -> No
     page = tab()
     log_in(page, shop, "schedules")
     press(page, "Run now")
-    says(page, "A task of nightly is in queue timer now")
+    says(page, "A task of nightly was enqueued in timer")
     has(inspector, "timer", archived=1)
 
 
@@ -561,11 +561,13 @@ def test_a_key_is_limited_resumed_and_paused(
     page = tab()
     log_in(page, shop, "queues/keys")
     form = page.locator("form", has_text="Set limits")
-    for rate, answer in (("fast", "Not done: rate_limit: must be a rate"), ("5/s", "has its own limits")):
-        for label, value in (("Key", "acme"), ("max_in_flight", "2"), ("rate_limit", rate)):
-            form.get_by_label(label).fill(value)
-        press(page, "Set limits")
-        says(page, answer)
+    for label, value in (("Key", "acme"), ("max_in_flight", "2"), ("rate_limit", "fast")):
+        form.get_by_label(label).fill(value)
+    press(page, "Set limits")
+    expect(page.get_by_role("alert")).to_contain_text("Not done: rate_limit: must be a rate")
+    form.get_by_label("rate_limit").fill("5/s")
+    press(page, "Set limits")
+    says(page, "has its own limits")
     page.locator("#keys tr", has_text="max_in_flight 2, rate_limit 5/s").get_by_text(
         "Resume", exact=True
     ).click()

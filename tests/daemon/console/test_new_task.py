@@ -341,7 +341,7 @@ def test_a_task_of_celery_that_is_run_again_is_not_said_to_have_succeeded(
             fields = dict(form_with(session.get(f"tasks/celery/{task.id}"), "Run again"))
             fields |= {"do": "run", "sure": "yes"}
             text = session.post("do", data=fields, follow_redirects=True).text
-            return "has not finished yet" not in text and text  # the console waits only for a second
+            return "was queued to run" not in text and text  # the console waits only for a second
 
         assert f"Task {task.id} (shop.fail_unless) was sent to Celery." in wait_until(run_again)
 

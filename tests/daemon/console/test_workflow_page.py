@@ -46,7 +46,7 @@ def test_a_workflow_is_found_unblocked_and_cancelled(
     (running.directory / "works").touch()
     for _ in ("ask", "confirm"):
         page.get_by_role("button", name="Run 2 failed tasks").click()
-    expect(page.locator(".notice")).to_have_text("2 tasks are pending now.")
+    expect(page.locator(".notice")).to_have_text("2 tasks were queued to run.")
     expect(page.locator(".flow li", has_text="merge")).to_contain_text("active")
 
     member = page.locator("details li", has_text="fetch").first

@@ -103,10 +103,10 @@ def test_each_action_on_a_task_refuses_another_version_or_none(do, has_version, 
 def test_a_repeated_run_again_does_not_repeat_a_refund(flow, operator, elsewhere):
     dead_letter(flow)
     form = button(operator.get(PAGE), "run")
-    assert submit(operator, form) == "Task refund (k) has not finished yet."
+    assert submit(operator, form) == "Task refund (k) was queued to run."
     flow.finish("refund")
     for browser in (operator, elsewhere):
-        assert submit(browser, form).startswith("Task refund (k) has not finished yet. The form was")
+        assert submit(browser, form).startswith("Task refund (k) was queued to run. The form was")
     assert flow.state("refund") is State.COMPLETED
 
 
@@ -120,6 +120,24 @@ def test_an_older_page_does_not_run_a_task_that_has_run_since(flow, operator, el
     assert flow.fetch() == []
     submit(elsewhere, button(elsewhere.get(PAGE), "run"))
     flow.take("refund")
+
+
+@pytest.mark.parametrize("do", ["run", "run-from-start", "delete", "force-cancel"])
+def test_an_older_page_is_refused_before_any_question(flow, operator, do):
+    dead_letter(flow)
+    form = [field for field in button(operator.get(PAGE), "run") if field[0] != "do"]
+    flow.revive("refund")
+    flow.finish("refund")
+    assert notice_after(operator, operator.post("/do", [*form, ("do", do)])).endswith("is now completed")
+
+
+def test_a_refused_bulk_run_keeps_its_rate(flow, operator):
+    dead_letter(flow)
+    question = operator.post("/do", button(operator.get("/queues/default?state=archived"), "run-all"))
+    refused = operator.post("/do", [*confirmation(question), ("rate", "2000000")])
+    assert 'name="rate" value="2000000"' in refused.text
+    assert "rate" not in dict(confirmation(refused))
+    assert "Not done: the rate must be" in refused.text
 
 
 def test_an_older_list_leaves_the_tasks_alone_that_have_changed(flow, operator):
