@@ -14,7 +14,7 @@ import pytest
 from chronosd.handlers.frames import MAX_STACK
 from chronosd.handlers.outcome import stack_of
 from chronosd.log import terminal
-from chronosd.tracebacks import fit_traceback, fold_libraries
+from chronosd.tracebacks import fit_traceback, fold_libraries, is_application_file
 from tests.support.daemons.daemon import ROOT
 from tests.support.waiting import LONG_S
 
@@ -149,6 +149,20 @@ def test_no_notes_make_a_stack_unsafe_or_displace_its_calls(notes):
     assert len(stack.encode()) <= MAX_STACK
     assert "\x1b" not in stack
     assert "secret" not in stack
+
+
+def test_compiled_sources_and_packages_from_pip_s_target_are_not_the_application_s(tmp_path):
+    """The application may be in the same folder as the packages."""
+    (tmp_path / "PyYAML-6.0.dist-info").mkdir()
+    (tmp_path / "PyYAML-6.0.dist-info/RECORD").write_text(
+        "yaml/__init__.py,,\n_yaml.py,,\n../bin/shop,,\n"
+    )
+    (tmp_path / "gevent-26.9.dist-info").mkdir()
+    own = [f"{tmp_path}/{name}" for name in ("tasks.py", "shop/yaml.py", "shop/\0/a.py")]
+    own += ["templates/mail.html"]
+    others = [f"{tmp_path}/{name}" for name in ("yaml/tokens/scan.py", "_yaml.py", "gevent/hub.py")]
+    others += ["asyncpg/protocol/protocol.pyx", "src/lxml/parser.pxi", "src/gevent/greenlet.py"]
+    assert list(filter(is_application_file, own + others)) == own
 
 
 # -- on a terminal ----------------------------------------------------------------------------------------
