@@ -6,8 +6,11 @@ import re
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from itertools import count
 
+import psutil
 import pytest
 
 from chronosd import State
@@ -15,7 +18,7 @@ from tests.support.apps.profiled import COMPUTES, SECRET, SETUPS, WAITS, start_j
 from tests.support.waiting import LONG_S, wait_until
 
 SOURCE = """
-import asyncio, ctypes, gc, json, os, sys, time, tracemalloc
+import asyncio, ctypes, gc, json, mmap, os, sys, threading, time, tracemalloc
 
 async def blocker(task):
     while True:
@@ -51,6 +54,35 @@ KEPT = []
 
 def grow(task):
     KEPT.append(b"x" * (300 << 20))
+
+def grow_in_c(task):
+    while not tracemalloc.is_tracing():
+        time.sleep(0.01)
+    KEPT.append(mmap.mmap(-1, 100 << 20, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE))
+
+def slowed(task):
+    if is_traced := tracemalloc.is_tracing():
+        ctypes.PyDLL(None).sleep(5)
+        time.sleep(0.1)
+    return is_traced
+
+async def slowed_async(task):
+    is_traced = slowed(task)
+    await asyncio.sleep(0.1)
+    return is_traced
+
+def audit():
+    pass
+
+def screen(task):
+    blocked = list(range(300_000))
+    while True:
+        is_blocked = -1 in blocked
+        audit()
+
+async def frozen(task):
+    open("frozen", "w").close()
+    threading.Event().wait()
 """
 LEAKING = """
 import json, time
@@ -67,7 +99,7 @@ def work(secret):
 @pytest.fixture
 def start(daemon):
     def start(**keys):
-        kinds = ("blocker", "sleeper", "settings", "until_traced", "slow_in_c", "grow")
+        kinds = re.findall(r"def (\w+)\(task\)", SOURCE)
         return daemon(
             handlers=SOURCE, config={"handlers": {k: f"handlers:{k}" for k in kinds}, **keys}
         ).start()
@@ -122,6 +154,51 @@ def test_a_leak_is_shown_with_its_kind_and_line(daemon, setup):
     assert line["kind"] == ("shop.tasks.job" if setup == "django" else "job")
     assert line["source"].startswith("KEPT.append(")
     assert line["beneath"].startswith("json/decoder.py:")
+
+
+def test_a_slow_operator_in_a_thread_is_shown_at_its_line_or_with_a_warning(start, client):
+    one = start()
+    client.enqueue("screen")
+    wait_until(lambda: [line["source"] for line in profile(one)[:1]] == ["is_blocked = -1 in blocked"])
+
+    def readers():
+        for child in psutil.Process(one.pid).children():
+            with suppress(psutil.Error):
+                if " ".join(child.cmdline()).startswith("chronosd: profiler"):
+                    return child
+        return None
+
+    wait_until(lambda: not readers())
+    with ThreadPoolExecutor() as pool:
+        answer = pool.submit(one.ask, "profile", seconds=300)
+        wait_until(readers).kill()  # to the worker, a refused read looks the same
+        wait_until(lambda: not readers())
+        one.ask("profile", end=True)
+    assert "may be later than the slow line" in answer.result()["notes"][0]
+
+
+def test_an_empty_profile_names_the_other_daemon_or_the_line_that_blocks_throughout(start, client):
+    here, there = start(queues=["idle"]), start(shutdown_timeout="1s", kill_grace="1s")
+    client.enqueue("frozen")
+    wait_until((there.directory / "frozen").exists)
+    named = f"frozen runs on daemon {there.ask('status')['name']} "
+    wait_until(lambda: named in here.run_command("profile", "frozen", "--seconds=1").stderr)
+    blocked = r'blocked at File ".*handlers.py", line \d+, in frozen: threading.Event\(\).wait\(\)'
+    wait_until(lambda: re.search(blocked, there.run_command("profile", "frozen", "--seconds=1").stderr))
+
+
+def test_memory_that_tracing_cannot_see_is_shown_as_resident(start, client):
+    one = start()
+    client.enqueue("grow_in_c")
+
+    def has_grown():
+        shown = one.run_command("profile", "--memory", "--seconds=2").stdout
+        assert "tracing cannot see" in shown
+        before, after = re.search(r"resident memory went from (\d+) MiB to (\d+) MiB", shown).groups()
+        client.enqueue("grow_in_c")
+        return int(after) - int(before) > 50
+
+    wait_until(has_grown)
 
 
 def test_doctor_names_the_command_that_finds_a_blocker_also_in_another_kinds_profile(start, client):
@@ -189,16 +266,36 @@ def test_tracing_memory_ends_before_a_timeout_and_leaves_no_setting_changed(star
     assert [one.ask("profile", seconds=bad)["code"] for bad in (0, 301, "1", None)] == [2] * 4
 
 
-def test_a_task_that_tracing_slows_down_inside_one_call_keeps_its_last_attempt(start, client):
-    one = start(kill_grace="1s")
+@contextmanager
+def tracing(one, client):
     words = [sys.executable, "-m", "chronosd", "profile", "--memory", "--seconds=300"]
     with subprocess.Popen(words, cwd=one.directory, env=one.environment) as command:
         try:
             wait_until(lambda: call(client, "settings")[2])
-            task = client.enqueue("slow_in_c", timeout="5s", max_retry=0, retention="1h")
-            assert client.result(task, timeout=LONG_S) is False
+            yield
         finally:
             command.kill()
+
+
+@pytest.mark.parametrize(
+    ("kind", "concurrency"),
+    [
+        ("slowed", 2),
+        pytest.param("slowed", 1, marks=pytest.mark.slow),
+        pytest.param("slowed_async", 1, marks=pytest.mark.slow),
+    ],
+)
+def test_the_time_under_tracing_does_not_count_towards_a_timeout(start, client, kind, concurrency):
+    with tracing(start(kill_grace="1s", concurrency=concurrency), client):
+        task = client.enqueue(kind, timeout="3s", max_retry=0, retention="1h")
+        assert client.result(task, timeout=LONG_S) is True
+
+
+@pytest.mark.slow
+def test_a_task_that_tracing_stalls_inside_one_call_keeps_its_last_attempt(start, client):
+    with tracing(start(kill_grace="1s", stall_timeout="8s"), client):
+        task = client.enqueue("slow_in_c", timeout="5s", max_retry=0, retention="1h")
+        assert client.result(task, timeout=LONG_S) is False
 
 
 @pytest.mark.slow
