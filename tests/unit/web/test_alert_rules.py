@@ -252,10 +252,7 @@ CASES = {
     "ChronosLeasesLost": [
         Case("once", {"chronos_leases_lost_total": "0x9 1x30"}, (9, 26), (10,), "instance=a")
     ],
-    "ChronosReloadFailed": [
-        Case("once", {"chronos_reloads_total result=failure": "0x9 1x30"}, (9, 26), (10,), "instance=a"),
-        Case("successes", {"chronos_reloads_total result=success": "0+1x20"}, (20,)),
-    ],
+    "ChronosReloadFailed": [steps("chronos_reload_failed", 0, 1, 0, "instance=a")],
     "ChronosReloadWaits": [steps("chronos_replacement_wait_seconds", 200, 400, 0, "instance=a")],
     "ChronosOutboxLate": [steps("chronos_outbox_oldest_row_age_seconds", 15, 400, 1, "")],
     "ChronosBeatDown": [steps("chronos_beat_up", 1, 0, 5, "instance=a")],
