@@ -24,3 +24,11 @@ def test_the_latest_attempts_decide_whether_a_kind_is_failing(counts, is_failing
         values.add(PROCESSED, "q", "mail", "retried", n=failures)
         (kind,) = recent.count(5.0 * number, values)
     assert kind.is_failing == is_failing
+
+
+def test_expired_tasks_do_not_hide_that_every_attempt_fails():
+    values = Values()
+    values.add(PROCESSED, "q", "mail", "expired", n=100)
+    values.add(PROCESSED, "q", "mail", "retried", n=10)
+    (kind,) = RecentAttempts().count(0.0, values)
+    assert (kind.is_failing, kind.started) == (True, 10)
