@@ -204,7 +204,7 @@ def test_the_console_runs_decisions_only_if_a_box_is_ticked(running, client, ins
     page = tab()
     base = log_in(page, running, "dead")
     expect(page.locator(".letter", has_text="the bank is down")).to_contain_text(
-        "1 cancelled, expired, handled, compensated or done"
+        "1 cancelled, expired, handled, diverged, compensated or done"
     )
     expect(page.locator(".letter", has_text="remind").get_by_role("button")).to_have_text(["Delete"])
 
@@ -212,13 +212,13 @@ def test_the_console_runs_decisions_only_if_a_box_is_ticked(running, client, ins
         page.goto(f"{base.rstrip('/')}/queues/default?state=archived")
         page.get_by_role("button", name="Run all…").click()
         page.get_by_label(
-            "Also run 2 dead letters that were cancelled, expired, handled, compensated or done"
+            "Also run 2 dead letters that were cancelled, expired, handled, diverged, compensated or done"
         ).set_checked(with_decisions)
         page.get_by_role("button", name=button).click()
 
     run_all("Run 1 dead letter", with_decisions=False)
     expect(page.locator(".notice")).to_contain_text(
-        "2 left out as cancelled, expired, handled, compensated or done"
+        "2 left out as cancelled, expired, handled, diverged, compensated or done"
     )
     wait_until(lambda: effects(running) == ["cancel done", "charge plain"])
     run_all("Run 0 dead letters", with_decisions=True)
