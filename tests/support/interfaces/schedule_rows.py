@@ -22,9 +22,9 @@ def rows(url: str, namespace: str) -> dict[str, list[str]]:
 
 
 def last_task(url: str, namespace: str, name: str) -> str:
-    """The words in a schedule's column Last task, without the time; empty if it is not listed."""
+    """The words in a schedule's column Last task, up to the time; empty if it is not listed."""
     cells = rows(url, namespace).get(name)
-    return re.sub(r" (yesterday, )?[\d:]+$", "", cells[4]) if cells else ""
+    return re.sub(r" (yesterday, )?\d\d:\d\d.*", "", cells[4]) if cells else ""
 
 
 def listed(url: str, namespace: str) -> dict[str, dict[str, Any]]:

@@ -19,8 +19,10 @@ from chronosd.config.load import parse
 from chronosd.config.schedule_window import Window
 from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
 from chronosd.web.console.app import build
+from chronosd.web.console.render import url_of_task
 from chronosd.web.console.schedules import _next_day
 from tests.support.interfaces.schedule_rows import last_task, listed, rows
+from tests.support.interfaces.views import page
 from tests.support.interfaces.visitor import Visitor
 from tests.support.queues.ended import add, record
 from tests.support.queues.ends import archive
@@ -83,6 +85,27 @@ def test_the_latest_task_is_shown_whoever_started_it(bench, fired_at, shown):
     bench.redis.set(bench.namespace.schedule(SCHEDULE.id, "q").fired, later)
     keep(bench, later, "expired")
     assert shown() == "Expired"
+
+
+def test_an_unfinished_task_does_not_hide_the_last_outcome(bench, bench_url, fired_at):
+    failed = SCHEDULE.task_id(fired_at - 1)
+    bench.run(archive(bench, bench.take(failed), bench.stored(failed)))
+    keep(bench, fired_at - 1, "archived")
+    keep(bench, fired_at - 2, "succeeded")
+    bench.runner.drive(enqueue_now(bench.namespace, SCHEDULE))
+    prefix = bench.namespace.prefix
+    assert re.match(r"Pending .* last finished: Dead letter", rows(bench_url, prefix)["tick"][4])
+    assert f'{url_of_task("q", failed)}">Dead letter' in page(bench_url, prefix, "/schedules")
+    assert listed(bench_url, prefix)["tick"]["last_finished_task"]["id"] == failed
+    printed = CliRunner().invoke(ls, ["--redis", bench_url, "--namespace", prefix]).stdout
+    assert "last finished task: archived" in printed
+
+
+def test_the_times_of_an_interval_name_their_zone(bench, bench_url, client):
+    client.schedule("s", KIND, every="1h", queue="q", end="2100-01-01 00:00")
+    _, when, following, *_ = rows(bench_url, bench.namespace.prefix)["s"]
+    assert when.endswith("until 1 Jan 2100 UTC")
+    assert following.endswith(" UTC")
 
 
 def test_with_a_history_the_outcome_links_to_its_record(bench, bench_url, fired_at, tmp_path):
