@@ -1,4 +1,4 @@
-"""Measures for how long the event loop has been blocked, which an async task's timeout must not count."""
+"""Measures for how long the event loop has been blocked, which a task's timeout must not count."""
 
 from collections import deque
 
