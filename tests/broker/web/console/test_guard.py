@@ -472,3 +472,14 @@ def test_while_the_users_file_is_not_utf_8_its_users_have_no_access_and_the_log_
     assert errors == [f"{users}:4: is not valid UTF-8; save it as UTF-8"]
     users.write_bytes(valid)
     assert visitor.get("/").status == 200
+
+
+def test_a_logout_ends_the_session_of_an_earlier_path_too(console: Open) -> None:
+    earlier, later = console(), console(url="http://127.0.0.1:9980/tasks")
+    for visitor in (earlier, later):
+        log_in(visitor)
+    cookies = [f"{name}={value}" for one in (later, earlier) for name, value in one.cookies.items()]
+    both = "; ".join(cookies)
+    token = json.loads(later.get("/", cookie=both).text)["token"]
+    assert later.post("/logout", [("token", token)], cookie=both).status == 303
+    assert [later.get("/", cookie=cookie).status for cookie in cookies] == [303, 303]
