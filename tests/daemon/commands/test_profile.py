@@ -75,10 +75,14 @@ def audit():
     pass
 
 def screen(task):
-    blocked = list(range(300_000))
     while True:
-        is_blocked = -1 in blocked
+        is_blocked = -1 in BLOCKED
         audit()
+
+BLOCKED = list(range(300_000))
+
+def screen_last(task):
+    return -1 in BLOCKED
 
 async def frozen(task):
     open("frozen", "w").close()
@@ -158,8 +162,20 @@ def test_a_leak_is_shown_with_its_kind_and_line(daemon, setup):
 
 def test_a_slow_operator_in_a_thread_is_shown_at_its_line_or_with_a_warning(start, client):
     one = start()
+
+    def slowest(kind):
+        lines = profile(one, kind)
+        return [line["source"] for line in lines if line["kind"] == kind and "handlers.py" in line["line"]][
+            :1
+        ]
+
+    def is_last_line_shown():  # its task has ended by the time the GIL is released
+        client.enqueue_many([("screen_last", None)] * 500)
+        return slowest("screen_last") == ["return -1 in BLOCKED"]
+
+    wait_until(is_last_line_shown)
     client.enqueue("screen")
-    wait_until(lambda: [line["source"] for line in profile(one)[:1]] == ["is_blocked = -1 in blocked"])
+    wait_until(lambda: slowest("screen") == ["is_blocked = -1 in BLOCKED"])
 
     def readers():
         for child in psutil.Process(one.pid).children():
