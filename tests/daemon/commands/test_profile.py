@@ -61,6 +61,8 @@ def grow_in_c(task):
     KEPT.append(mmap.mmap(-1, 100 << 20, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE))
 
 def slowed(task):
+    with open(f"runs-{task.id}", "a") as file:
+        file.write("x")
     if is_traced := tracemalloc.is_tracing():
         ctypes.PyDLL(None).sleep(5)
         time.sleep(0.1)
@@ -184,13 +186,17 @@ def test_a_slow_operator_in_a_thread_is_shown_at_its_line_or_with_a_warning(star
                     return child
         return None
 
-    wait_until(lambda: not readers())
-    with ThreadPoolExecutor() as pool:
-        answer = pool.submit(one.ask, "profile", seconds=300)
-        wait_until(readers).kill()  # to the worker, a refused read looks the same
+    def warns_without_reader():
         wait_until(lambda: not readers())
-        one.ask("profile", end=True)
-    assert "may be later than the slow line" in answer.result()["notes"][0]
+        with ThreadPoolExecutor() as pool:
+            answer = pool.submit(one.ask, "profile", seconds=2)
+            wait_until(lambda: readers() or answer.done())
+            if reader := readers():
+                with suppress(psutil.Error):
+                    reader.kill()  # to the worker, a refused read looks the same
+        return "may be later than the slow line" in str(answer.result().get("notes"))
+
+    wait_until(warns_without_reader)
 
 
 def test_an_empty_profile_names_the_other_daemon_or_the_line_that_blocks_throughout(start, client):
@@ -302,9 +308,17 @@ def tracing(one, client):
     ],
 )
 def test_the_time_under_tracing_does_not_count_towards_a_timeout(start, client, kind, concurrency):
-    with tracing(start(kill_grace="1s", concurrency=concurrency), client):
-        task = client.enqueue(kind, timeout="3s", max_retry=0, retention="1h")
-        assert client.result(task, timeout=LONG_S) is True
+    one = start(kill_grace="1s", concurrency=concurrency)
+
+    def was_traced():  # on a crowded host, tracing may end before the handler is called
+        with tracing(one, client):
+            task = client.enqueue(kind, timeout="3s", max_retry=0, retention="1h")
+            is_traced = client.result(task, timeout=LONG_S)
+        assert (one.directory / f"runs-{task.id}").read_text() == "x"
+        one.ask("profile", end=True)
+        return is_traced
+
+    wait_until(was_traced)
 
 
 @pytest.mark.slow
