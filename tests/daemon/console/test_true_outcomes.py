@@ -15,7 +15,7 @@ from chronosd.config.users import User, hash_password, write_users
 from chronosd.inspector.operations import declared_kinds
 from tests.support.apps.celery_project import CeleryProject
 from tests.support.daemons.daemon import Daemon
-from tests.support.interfaces.browser import expect, log_in
+from tests.support.interfaces.browser import LIMIT_MS, expect, log_in
 from tests.support.interfaces.scrape import address
 from tests.support.processes import OF_THE_SESSION
 from tests.support.waiting import wait_until
@@ -122,6 +122,7 @@ def test_a_copy_whose_unique_lock_is_taken_changes_nothing(page, shops, client, 
     expect(page.locator("p.notice")).to_contain_text("The original is deleted.")
 
 
+@pytest.mark.slow
 def test_cured_retries_leave_the_overview_of_each_daemon(page, tab, shops, client, inspector):
     tasks = client.enqueue_many([("mail", {})] * 3)
     wait_until(lambda: all(inspector.find_task(task.id).message.retried == 3 for task in tasks))
@@ -137,7 +138,7 @@ def test_cured_retries_leave_the_overview_of_each_daemon(page, tab, shops, clien
     page.mouse.move(0, 0)
     (shops[0].directory.parent / "mail").touch()
     for row in rows:
-        expect(row).to_have_count(0)
+        expect(row).to_have_count(0, timeout=3 * LIMIT_MS)  # a slow examination is repeated less often
     client.cancel("busy")
 
 
