@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from chronosd.broker.admin.kinds import published_kinds
 from chronosd.broker.admin.partial_reads import if_reachable
-from chronosd.broker.commands import BATCH, redis_command, send, send_all
+from chronosd.broker.commands import BATCH, Command, redis_command, send, send_all
 from chronosd.broker.keys import Field
 from chronosd.inspector.inspector import Inspector, ListedTask
 from chronosd.task import State
@@ -48,10 +48,10 @@ def _failing(inspector: Inspector, tasks: Sequence[ListedTask]) -> list[ListedTa
     kinds = core.drive(if_reachable(namespace, send(published_kinds(namespace)))) or {}
     repeated = {name for name, kind in kinds.items() if kind.acks_late}
     once = [task for task in tasks if task.is_adapted and task.kind not in repeated]
-    reads = [
+    reads: list[Command[bytes | None]] = [
         redis_command("HGET", namespace.queue(task.queue).task(task.id), Field.STARTED_BY) for task in once
     ]
-    marks: list[bytes | None] = core.drive(send_all(reads))
+    marks = core.drive(send_all(reads))
     return [task for task, mark in zip(once, marks, strict=True) if mark == task.entry.encode()]
 
 
