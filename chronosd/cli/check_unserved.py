@@ -7,6 +7,7 @@ import socket
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from chronosd.broker.admin import stored_work
 from chronosd.broker.admin.daemons import Daemon, read_serving
@@ -87,7 +88,23 @@ def _daemons_of(config: Config, daemons: Collection[Daemon]) -> list[Daemon]:
     for client in ControlClient.find(str(config.path)).each_daemon():  # as `reload` finds them
         with suppress(ChronosError):
             names.add(client.demand("status", timeout_s=_ANSWER_S)["name"])
-    here = (socket.gethostname(), str(config.path))
-    local = [daemon for daemon in daemons if daemon.name in names or (daemon.host, daemon.config) == here]
+    here, path = socket.gethostname(), config.path.resolve()
+    local = [
+        daemon
+        for daemon in daemons
+        if daemon.name in names
+        or (daemon.host == here and _is_release_of(path, Path(daemon.config).resolve()))
+    ]
     setups = {(daemon.config, frozenset(daemon.queues)) for daemon in local}
     return [daemon for daemon in daemons if (daemon.config, frozenset(daemon.queues)) in setups]
+
+
+def _is_release_of(path: Path, running: Path) -> bool:
+    """Whether a file is the ``running`` one, or its copy in a release beside the one that a link leads to."""
+    for release, linked in zip(path.parents, running.parents, strict=False):
+        if release != linked and release.parent == linked.parent:
+            with suppress(OSError):
+                entries = (*linked.parent.iterdir(), *linked.parent.parent.iterdir())
+                is_linked = any(entry.is_symlink() and entry.resolve() == linked for entry in entries)
+                return is_linked and path.relative_to(release) == running.relative_to(linked)
+    return path == running

@@ -34,6 +34,7 @@ CHANGES = (
     Change("declare a schedule both here and in chronos-go 1.4 or later"),
     Change("call `task.run` or `task.first` in a task with a key or priority"),
     Change("end holds with `queue resume` or `Inspector.resume`"),
+    Change("run `check --stored` before removing a queue that has tasks"),
     Change("pause a key for 0 or less with `queue pause` or `Inspector.pause_key`"),
     Change("run `task cancel --force` from a script on a terminal"),
 )

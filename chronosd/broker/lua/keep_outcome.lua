@@ -1,5 +1,5 @@
 -- Purpose  Records a schedule's latest task and its outcome, unless a later task is recorded. The latest task that
---          has finished is also recorded, in the same way.
+--          has finished, or has failed an attempt ('retried'), is also recorded, in the same way.
 -- KEYS     1 outcome (hash: see tasks/outcomes.py)  2 timetable (hash)
 -- ARGV     1 the task's rank, which is higher for a later task  2 its id  3 its outcome ('' = it has not ended)
 --          4 seconds for which the record is kept  5 the name of a stored schedule that must exist ('' = none)
@@ -15,6 +15,7 @@ if finished_id ~= '' and rank >= known_finished then
   redis.call('HSET', key, 'finished_rank', ARGV[1], 'finished_task', task, 'finished_outcome', outcome,
     'finished_at', now, 'finished_id', finished_id)
 end
+if outcome == 'retried' then outcome = '' end -- the task has not ended
 if rank < known or (rank == known and outcome == '') then return end -- a quick task ends before its start is recorded
 redis.call('HSET', key, 'rank', ARGV[1], 'task', task, 'outcome', outcome, 'at', now)
 redis.call('EXPIRE', key, seconds)

@@ -6,6 +6,7 @@ import pytest
 from redis import Redis
 
 from chronosd import Chain, Client, Group, Inspector, State
+from chronosd.cli.check_unserved import _is_release_of
 from tests.support.apps.django_project import run_in_project, write_project
 from tests.support.servers.sentinels import Sentinels
 from tests.support.waiting import LONG_S, wait_until
@@ -315,3 +316,22 @@ def test_the_tasks_of_django_are_bound_to_their_functions(daemon):
     (one.directory / "shop/tasks.py").write_text(tasks.format("a, b"))
     ((kind, misfit),) = by_kind(check(one)).items()
     assert (kind, "'b'" in misfit["problem"]) == ("shop.tasks.changed", True)
+
+
+@pytest.mark.parametrize(
+    ("checked", "running", "is_same"),
+    [
+        ("releases/2/etc", "releases/1/etc", True),
+        ("releases/1/etc", "releases/1/etc", True),
+        ("releases/2/other", "releases/1/etc", False),
+        ("billing", "mail", False),
+    ],
+)
+def test_the_file_of_the_next_release_belongs_to_the_daemon_of_the_linked_one(
+    tmp_path, checked, running, is_same
+):
+    for name in (checked, running):
+        (tmp_path / name).mkdir(parents=True, exist_ok=True)
+    (tmp_path / "current").symlink_to("releases/1")
+    files = (tmp_path / name / "chronos.yaml" for name in (checked, running))
+    assert _is_release_of(*files) is is_same

@@ -73,3 +73,20 @@ def test_on_a_cluster(daemon, cluster, namespace):
         inspector.run_schedule(inspector.stored_schedule("stored"))
         wait_until(lambda: last_task(cluster.url, namespace, "stored") == "Succeeded")
         assert client.unschedule("stored")
+
+
+def test_a_failed_attempt_shows_while_a_later_task_is_unfinished(daemon, redis_url, namespace):
+    handlers = """
+        import asyncio, os
+
+        async def job(task):
+            if not os.path.exists("failed"):
+                open("failed", "w").write(task.id)
+                raise ValueError("declined")
+            await asyncio.sleep(3600)
+    """
+    schedules = {"job": {"every": "1s", "kind": "job"}}
+    config = {"handlers": {"job": "handlers:job"}, "schedules": schedules, "shutdown_timeout": "10ms"}
+    one = daemon(handlers=handlers, config=config).start()
+    found = wait_until(lambda: listed(redis_url, namespace).get("job", {}).get("last_finished_task"))
+    assert (found["id"], found["end"]) == ((one.directory / "failed").read_text(), "retried")

@@ -1,5 +1,7 @@
 """A blocked event loop is charged to the task that blocks it, and `stacks` shows that task's line."""
 
+import time
+
 import pytest
 
 from chronosd import State
@@ -23,6 +25,9 @@ async def blocked(task):
         await asyncio.to_thread(ctypes.PyDLL(None).sleep, 5)
     await asyncio.sleep(0.2 if task.args else 3600)
 
+async def nap(task):
+    await asyncio.sleep(task.args)
+
 async def hang(name):
     await asyncio.Event().wait()  # hangs here
 
@@ -34,7 +39,7 @@ async def gatherer(task):
 @pytest.fixture
 def start(daemon):
     def start(timeout, **keys):
-        handlers = {name: f"handlers:{name}" for name in ("hold_gil", "blocked", "gatherer")}
+        handlers = {name: f"handlers:{name}" for name in ("hold_gil", "blocked", "gatherer", "nap")}
         handlers["neighbour"] = {"import": "handlers:neighbour", "timeout": timeout}
         config = {"handlers": KINDS | handlers, "concurrency": 4, **keys}
         return daemon(handlers=SOURCE, config=config).start()
@@ -83,6 +88,18 @@ def test_a_block_extends_the_timeout_of_an_async_task_once(start, client, queue)
     blocked, endless = (client.enqueue("blocked", holds_gil, **options) for holds_gil in (True, False))
     queue.wait_finished()
     assert (queue.ids(State.COMPLETED), queue.ids(State.ARCHIVED)) == ({blocked.id}, {endless.id})
+
+
+@pytest.mark.slow
+def test_a_timer_that_fires_a_moment_early_does_not_lose_the_extension(start, client, queue):
+    start("1h", concurrency=256)
+    options = {"max_retry": 0, "retention": "1h", "timeout": "10s"}
+    for _ in range(200):  # timers are rounded to milliseconds, so each task needs its own instant
+        client.enqueue("nap", 11, **options)
+        time.sleep(0.0093)
+    client.enqueue("hold_gil", 5)
+    queue.wait_finished()
+    assert (len(queue.ids(State.COMPLETED)), queue.ids(State.ARCHIVED)) == (200, set())
 
 
 def test_stacks_shows_where_a_branch_of_gather_hangs(start, client):
