@@ -14,7 +14,7 @@ import pytest
 from chronosd.handlers.frames import MAX_STACK
 from chronosd.handlers.outcome import stack_of
 from chronosd.log import terminal
-from chronosd.tracebacks import fit_traceback, fold_libraries, is_application_file
+from chronosd.tracebacks import fit_traceback, fold_libraries, is_application_file, library_of
 from tests.support.daemons.daemon import ROOT
 from tests.support.waiting import LONG_S
 
@@ -154,15 +154,24 @@ def test_no_notes_make_a_stack_unsafe_or_displace_its_calls(notes):
 def test_compiled_sources_and_packages_from_pip_s_target_are_not_the_application_s(tmp_path):
     """The application may be in the same folder as the packages."""
     (tmp_path / "PyYAML-6.0.dist-info").mkdir()
-    (tmp_path / "PyYAML-6.0.dist-info/RECORD").write_text(
-        "yaml/__init__.py,,\n_yaml.py,,\n../bin/shop,,\n"
-    )
+    (tmp_path / "PyYAML-6.0.dist-info/RECORD").write_text("yaml/__init__.py,,\n_yaml.py,,\n../bin/shop,,\n")
     (tmp_path / "gevent-26.9.dist-info").mkdir()
     own = [f"{tmp_path}/{name}" for name in ("tasks.py", "shop/yaml.py", "shop/\0/a.py")]
     own += ["templates/mail.html"]
     others = [f"{tmp_path}/{name}" for name in ("yaml/tokens/scan.py", "_yaml.py", "gevent/hub.py")]
     others += ["asyncpg/protocol/protocol.pyx", "src/lxml/parser.pxi", "src/gevent/greenlet.py"]
     assert list(filter(is_application_file, own + others)) == own
+
+
+def test_the_application_keeps_its_second_package_and_a_script_with_a_relative_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("shop-1.dist-info", "scripts"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "shop-1.dist-info/RECORD").write_text("shop/tasks.py,,\ncommon/prices.py,,\n")
+    (tmp_path / "scripts/report.py").touch()
+    paths = (f"{tmp_path}/common/prices.py", "scripts/report.py")
+    assert [library_of(path, ["shop"]) for path in paths] == ["", ""]
+    assert library_of(paths[0], ["other"]) == "common"
 
 
 # -- on a terminal ----------------------------------------------------------------------------------------

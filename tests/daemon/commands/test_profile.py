@@ -83,6 +83,10 @@ def screen(task):
 
 BLOCKED = list(range(300_000))
 
+async def screen_in_thread(task):
+    while True:
+        await asyncio.to_thread(screen_last, task)
+
 def screen_last(task):
     return -1 in BLOCKED
 
@@ -199,6 +203,13 @@ def test_a_slow_operator_in_a_thread_is_shown_at_its_line_or_with_a_warning(star
     wait_until(warns_without_reader)
 
 
+@pytest.mark.slow
+def test_a_slow_last_line_in_to_thread_is_shown(start, client):
+    one = start(shutdown_timeout="10ms")
+    client.enqueue("screen_in_thread")
+    wait_until(lambda: "return -1 in BLOCKED" in [line["source"] for line in profile(one)[:1]])
+
+
 def test_an_empty_profile_names_the_other_daemon_or_the_line_that_blocks_throughout(start, client):
     here, there = start(queues=["idle"]), start(shutdown_timeout="1s", kill_grace="1s")
     client.enqueue("frozen")
@@ -277,7 +288,7 @@ def test_tracing_memory_ends_before_a_timeout_and_leaves_no_setting_changed(star
     wait_until((one.directory / "started").exists)
     done = one.run_command("profile", "--memory", "--seconds=300")
     assert done.stderr.startswith("tracing memory slows down one worker")
-    assert "so that a task of until_traced does not reach its timeout" in done.stderr
+    assert "so that a task of until_traced is not delayed for long" in done.stderr
     assert client.result(task, timeout=LONG_S) == 0, "a forked child inherits the profiler's settings"
 
     idle = one.run_command("profile", "--seconds=1")
@@ -322,8 +333,9 @@ def test_the_time_under_tracing_does_not_count_towards_a_timeout(start, client, 
 
 
 @pytest.mark.slow
-def test_a_task_that_tracing_stalls_inside_one_call_keeps_its_last_attempt(start, client):
-    with tracing(start(kill_grace="1s", stall_timeout="8s"), client):
+@pytest.mark.parametrize("stall_timeout", ["8s", "1h"])
+def test_a_task_that_tracing_stalls_inside_one_call_keeps_its_last_attempt(start, client, stall_timeout):
+    with tracing(start(kill_grace="1s", stall_timeout=stall_timeout), client):
         task = client.enqueue("slow_in_c", timeout="5s", max_retry=0, retention="1h")
         assert client.result(task, timeout=LONG_S) is False
 
@@ -333,7 +345,7 @@ def test_tracing_memory_ends_before_celerys_soft_time_limit(daemon):
     one = daemon()
     start_job(one, "celery", LEAKING + "from celery import Task\nTask.soft_time_limit = 40\n")
     wait_until((one.directory / "truth").exists)
-    assert "does not reach its timeout" in one.run_command("profile", "--memory", "--seconds=300").stderr
+    assert "is not delayed for long" in one.run_command("profile", "--memory", "--seconds=300").stderr
     assert "SoftTimeLimitExceeded" not in one.log_text()
 
 
