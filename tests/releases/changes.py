@@ -35,6 +35,6 @@ CHANGES = (
     Change("call `task.run` or `task.first` in a task with a key or priority"),
     Change("end holds with `queue resume` or `Inspector.resume`"),
     Change("run `check --stored` before removing a queue that has tasks"),
-    Change("pause a key for 0 or less with `queue pause` or `Inspector.pause_key`"),
+    Change("pause a key for 0 or less with `queue pause`"),
     Change("run `task cancel --force` from a script on a terminal"),
 )
