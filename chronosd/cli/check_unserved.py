@@ -92,19 +92,20 @@ def _daemons_of(config: Config, daemons: Collection[Daemon]) -> list[Daemon]:
     local = [
         daemon
         for daemon in daemons
-        if daemon.name in names
-        or (daemon.host == here and _is_release_of(path, Path(daemon.config).resolve()))
+        if daemon.name in names or (daemon.host == here and _is_release_of(path, Path(daemon.config)))
     ]
     setups = {(daemon.config, frozenset(daemon.queues)) for daemon in local}
     return [daemon for daemon in daemons if (daemon.config, frozenset(daemon.queues)) in setups]
 
 
-def _is_release_of(path: Path, running: Path) -> bool:
-    """Whether a file is the ``running`` one, or its copy in a release beside the one that a link leads to."""
+def _is_release_of(path: Path, published: Path) -> bool:
+    """Whether a file is a daemon's, or its copy in a release beside the one that a link leads to."""
+    running = published.resolve()
     for release, linked in zip(path.parents, running.parents, strict=False):
         if release != linked and release.parent == linked.parent:
             with suppress(OSError):
-                entries = (*linked.parent.iterdir(), *linked.parent.parent.iterdir())
+                # after `cd current`, the daemon's path lacks the link, which is then beside `releases`
+                entries = (*published.parents, *linked.parent.parent.iterdir())
                 is_linked = any(entry.is_symlink() and entry.resolve() == linked for entry in entries)
                 return is_linked and path.relative_to(release) == running.relative_to(linked)
     return path == running

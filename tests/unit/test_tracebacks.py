@@ -172,6 +172,9 @@ def test_the_application_keeps_its_second_package_and_a_script_with_a_relative_p
     paths = (f"{tmp_path}/common/prices.py", "scripts/report.py")
     assert [library_of(path, ["shop"]) for path in paths] == ["", ""]
     assert library_of(paths[0], ["other"]) == "common"
+    (tmp_path / "common").mkdir()
+    (tmp_path / "common/fast.pyx").touch()  # as asyncpg, which ships these sources
+    assert library_of("common/fast.pyx", ["other"]) == "common"
 
 
 # -- on a terminal ----------------------------------------------------------------------------------------

@@ -325,13 +325,15 @@ def test_the_tasks_of_django_are_bound_to_their_functions(daemon):
         ("releases/1/etc", "releases/1/etc", True),
         ("releases/2/other", "releases/1/etc", False),
         ("billing", "mail", False),
+        ("mail-2", "www", True),
     ],
 )
 def test_the_file_of_the_next_release_belongs_to_the_daemon_of_the_linked_one(
     tmp_path, checked, running, is_same
 ):
-    for name in (checked, running):
+    for name in (checked, "releases/1/etc", "mail"):
         (tmp_path / name).mkdir(parents=True, exist_ok=True)
     (tmp_path / "current").symlink_to("releases/1")
+    (tmp_path / "www").symlink_to("mail")
     files = (tmp_path / name / "chronos.yaml" for name in (checked, running))
     assert _is_release_of(*files) is is_same

@@ -94,11 +94,11 @@ def test_an_unfinished_task_does_not_hide_the_last_outcome(bench, bench_url, fir
     keep(bench, fired_at - 2, "succeeded")
     bench.runner.drive(enqueue_now(bench.namespace, SCHEDULE))
     prefix = bench.namespace.prefix
-    assert re.match(r"Pending .* last finished: Dead letter", rows(bench_url, prefix)["tick"][4])
+    assert re.match(r"Pending .* last outcome: Dead letter", rows(bench_url, prefix)["tick"][4])
     assert f'{url_of_task("q", failed)}">Dead letter' in page(bench_url, prefix, "/schedules")
     assert listed(bench_url, prefix)["tick"]["last_finished_task"]["id"] == failed
     printed = CliRunner().invoke(ls, ["--redis", bench_url, "--namespace", prefix]).stdout
-    assert "last finished task: archived" in printed
+    assert "last outcome: archived" in printed
 
 
 def test_the_times_of_an_interval_name_their_zone(bench, bench_url, client):
