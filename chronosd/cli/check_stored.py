@@ -90,6 +90,6 @@ def print_stored(report: dict[str, Any], warnings: Sequence[str], as_json: bool)
     for sort, counts in report["unchecked_names"].items():
         names = [f"{name} ({count})" for name, count in counts.items()]
         click.echo(f"not checked: {UNCHECKED[sort]}: {shown(first_names(names, 10))}")
-    verdict = "no errors" if report["ok"] else "this release cannot run all stored work"
+    verdict = "no errors" if report["ok"] else "errors found"
     click.echo(f"read {report['read']} tasks and schedules: {verdict}")
     return int(not report["ok"])
