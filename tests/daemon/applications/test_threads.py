@@ -45,7 +45,7 @@ def test_a_worker_is_recycled_if_such_a_call_outlives_the_timeout(application):
 def test_a_wrapper_runs_in_a_thread_if_it_runs_the_coroutine_itself(application):
     app = application("threads")
     app.daemon.start()
-    on_the_loop = {"run": False, "hidden_run": False, "asgiref": False, "coroutine": True, "future": True}
+    on_the_loop = {"run": False, "asgiref": False, "coroutine": True, "future": True}
     for _ in range(2):
         assert {name: app.call(f"with_{name}") for name in on_the_loop} == on_the_loop
     assert len(app.notes("wrapper")) == 2

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import functools
 import typing
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -9,9 +10,11 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Generic, NotRequired, TypedDict, TypeVar
 
 import pytest
+from asgiref.sync import async_to_sync
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, field_validator
 
-from chronosd.errors import HandlerError, InvalidPayload
+import chronosd
+from chronosd.errors import HandlerError, InvalidPayload, InvalidTask
 from chronosd.handlers.loading.load import Handler, make_handler
 from chronosd.handlers.outcome import Rejected, from_exception
 from chronosd.handlers.signature import args_type, is_async
@@ -148,6 +151,83 @@ def test_a_handler_is_recognised_through_what_it_is_wrapped_in(
     assert handler.is_async is expected_async
     assert handler.args_type is Welcome
     assert call(handler, handler.validate(b'{"user_id":5}')) == result
+
+
+def with_run(func: Any, note: Callable[[], None]) -> Any:
+    return lambda task: note() or asyncio.run(func(task))
+
+
+def with_own_loop(func: Any, note: Callable[[], None]) -> Any:
+    def wrapper(task: Any) -> Any:
+        note()
+        with contextlib.closing(asyncio.new_event_loop()) as loop:
+            return loop.run_until_complete(func(task))
+
+    return wrapper
+
+
+def with_asgiref(func: Any, note: Callable[[], None]) -> Any:
+    return lambda task: note() or async_to_sync(func)(task)
+
+
+def with_future(func: Any, note: Callable[[], None]) -> Any:
+    return lambda task: note() or asyncio.create_task(contextvars.copy_context().run(func, task))
+
+
+def as_asgiref_object(func: Any, note: Callable[[], None]) -> Any:
+    async def noted(task: Any) -> Any:
+        return note() or await func(task)
+
+    return async_to_sync(noted)
+
+
+class Descriptor:
+    def __init__(self, func: Any, note: Callable[[], None]) -> None:
+        self.func, self.note = func, note
+
+    def __get__(self, *_: Any) -> Any: ...
+
+    def __call__(self, task: Any) -> Any:
+        return self.note() or asyncio.run(self.func(task))
+
+
+@pytest.mark.parametrize(
+    "wrap", [with_run, with_own_loop, with_asgiref, with_future, as_asgiref_object, Descriptor]
+)
+def test_a_plain_wrapper_is_called_once_where_it_can_work(wrap: Any) -> None:
+    calls = []
+    func = functools.wraps(asynchronous)(wrap(asynchronous, lambda: calls.append(1)))
+    assert call(make_handler("kind", func), Welcome(5)) == 5
+    assert calls == [1]
+
+
+@pytest.mark.parametrize("raised", [RuntimeError, LookupError])
+def test_a_wrapper_whose_helper_starts_a_loop_is_not_repeated_and_gets_the_remedy(raised: Any) -> None:
+    calls = []
+
+    def helper(task: Any) -> Any:
+        with contextlib.closing(asynchronous(task)) as coroutine:
+            return asyncio.run(coroutine)
+
+    @functools.wraps(asynchronous)
+    def wrapper(task: Any) -> Any:
+        calls.append(1)
+        try:
+            return helper(task)
+        except RuntimeError as error:
+            if raised is RuntimeError:
+                raise
+            raise raised from error
+
+    with pytest.raises(raised) as failure:
+        call(make_handler("kind", wrapper), Welcome(5))
+    assert calls == [1]
+    assert "call asyncio.run in the wrapper itself" in from_exception(failure.value).stack
+
+
+def test_a_decorator_that_hides_the_parameters_is_refused_with_the_remedy() -> None:
+    with pytest.raises(InvalidTask, match=r"must use functools\.wraps"):
+        chronosd.handler("hidden")(async_to_sync(asynchronous))
 
 
 def test_a_lambda_is_a_handler_without_a_type() -> None:

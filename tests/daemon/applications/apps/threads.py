@@ -60,19 +60,11 @@ async def with_run(task):
     return await _is_on_main_thread(task)
 
 
-def _run_and_translate(func, task):
-    try:
-        return asyncio.run(func(task))
-    except Exception as error:
-        raise LookupError from error
+def _runs_with_asgiref(func):
+    return functools.wraps(func)(lambda task: async_to_sync(func)(task))
 
 
-@_by(_run_and_translate)
-async def with_hidden_run(task):
-    return await _is_on_main_thread(task)
-
-
-@_by(lambda func, task: async_to_sync(func)(task))
+@_runs_with_asgiref
 async def with_asgiref(task):
     return await _is_on_main_thread(task)
 
