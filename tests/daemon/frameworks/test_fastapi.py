@@ -41,6 +41,11 @@ def test_an_order_is_shipped_if_and_only_if_it_is_saved(project, postgresql, sql
     assert browser.get(f"{book}/events").text.split("data: ")[-1].startswith('["completed"')
     assert [poll(browser, url)["result"] for url in (book, lamp)] == ["book to Oslo", "lamp to Oslo"]
     assert sql("SELECT count(*), count(parcel) FROM orders").fetchone() == (2, 2)
+    (order_id,) = sql("SELECT id FROM orders WHERE item = 'book'").fetchone()
+    shop.python(
+        "-c", f"from shop.tasks import recall; recall.using(retention=60).enqueue({order_id}).result()"
+    )
+    assert sql("SELECT item FROM orders WHERE parcel IS NULL").fetchall() == [("book",)]
     assert shop.daemon.stop() == 0
 
 
