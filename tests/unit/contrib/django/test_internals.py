@@ -1,0 +1,61 @@
+"""The private names of Django's request handlers and of asgiref still have their effects."""
+
+import asyncio
+import sys
+import threading
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.core.handlers.base import BaseHandler
+from django.http import HttpRequest, HttpResponse
+from django.urls import path
+
+from chronosd import InvalidTask
+from chronosd.contrib.django import connections
+from chronosd.handlers.schedules import check_caller
+from chronosd.testing import make_task
+from tests.support.apps.django_settings import default_settings as default_settings
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_view_of_django_is_recognized(default_settings, is_async):
+    def view(request):
+        with pytest.raises(InvalidTask, match="no effect in a view"):
+            check_caller(print, "shop", sys._getframe())
+        return HttpResponse(status=204)
+
+    async def async_view(request):
+        return view(request)
+
+    default_settings.DEBUG_PROPAGATE_EXCEPTIONS = True
+    request, handler = HttpRequest(), BaseHandler()
+    request.path_info, request.urlconf = "/", (path("", async_view if is_async else view),)
+    default_settings.ROOT_URLCONF = request.urlconf
+    handler.load_middleware(is_async=is_async)
+    response = asyncio.run(handler.get_response_async(request)) if is_async else handler.get_response(request)
+    assert response.status_code == 204
+
+
+def test_asgiref_gives_concurrent_tasks_their_own_threads_and_a_later_task_an_idle_one(
+    default_settings, monkeypatch
+):
+    async def main():
+        barrier = asyncio.Barrier(2)
+
+        async def handler(task):
+            await barrier.wait()
+            return await sync_to_async(threading.current_thread)()
+
+        def two():
+            return asyncio.gather(
+                *(connections.close_connections_async(make_task(None), handler) for _ in "ab")
+            )
+
+        return set(await two()), set(await two())
+
+    monkeypatch.setattr(connections, "_idle_threads", [])
+    first, second = asyncio.run(main())
+    for executor in connections._idle_threads:
+        executor.shutdown()
+    assert len(first) == 2
+    assert second == first

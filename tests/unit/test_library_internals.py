@@ -1,0 +1,85 @@
+"""Private names and patches of other libraries whose change would otherwise go unnoticed.
+
+contributing.md lists them all. Each test uses the real library.
+"""
+
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from socketserver import BaseRequestHandler, BaseServer
+from types import FunctionType, NoneType
+
+import pytest
+
+from chronosd import InvalidTask
+from chronosd.handlers.schedules import check_caller
+from chronosd.worker.process import preload
+from tests.support.waiting import LONG_S
+
+
+@pytest.mark.frameworks
+def test_a_view_of_flask_is_recognized():
+    from flask import Flask
+
+    app = Flask(__name__)
+    app.testing = True
+
+    @app.get("/")
+    def view():
+        with pytest.raises(InvalidTask, match="no effect in a view"):
+            check_caller(print, "shop", sys._getframe())
+        return "", 204
+
+    assert app.test_client().get("/").status_code == 204
+
+
+def test_a_select_with_a_hint_or_suffix_is_no_plain_query():
+    from sqlalchemy import column, select, table
+
+    from chronosd.handlers.libraries.scoped_sessions import _is_plain_query
+
+    orders = table("orders", column("id"))
+    plain = select(orders)
+    locking = [
+        plain.with_hint(orders, "WITH (UPDLOCK)"),
+        plain.with_statement_hint("FOR UPDATE"),
+        plain.suffix_with("FOR UPDATE"),
+    ]
+    assert [_is_plain_query(query.compile()) for query in (plain, *locking)] == [True, False, False, False]
+
+
+@pytest.mark.parametrize("level", ["AUTOCOMMIT", "SERIALIZABLE"])
+def test_autocommit_is_found_although_the_dialect_cannot_ask_its_driver(level):
+    from sqlalchemy import create_engine
+
+    from chronosd.handlers.libraries.sqlalchemy import is_autocommit
+
+    def cannot_ask(connection):
+        raise NotImplementedError
+
+    engine = create_engine("sqlite://", isolation_level=level)
+    with engine.connect() as connection:
+        engine.dialect.name, engine.dialect.detect_autocommit_setting = "other", cannot_ask
+        assert is_autocommit(connection) is (level == "AUTOCOMMIT")
+    engine.dispose()
+
+
+def test_a_renewed_thread_pool_shares_no_mutable_state_with_the_inherited_one():
+    def state(executor):
+        constants = int | str | FunctionType | NoneType
+        return [value for value in vars(executor).values() if not isinstance(value, constants)]
+
+    executor = ThreadPoolExecutor()
+    inherited = state(executor)
+    preload._renew(executor)
+    assert len(state(executor)) == len(inherited) > 0
+    assert [value for value in state(executor) if any(value is old for old in inherited)] == []
+
+
+def test_an_inherited_socket_server_can_be_shut_down_without_its_thread():
+    server = BaseServer(None, BaseRequestHandler)
+    preload._mark_stopped(server)
+    stopping = threading.Thread(target=server.shutdown, daemon=True)
+    stopping.start()
+    stopping.join(LONG_S)
+    assert not stopping.is_alive()
