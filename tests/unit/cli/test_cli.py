@@ -267,10 +267,14 @@ def test_nothing_of_weight_is_imported_before_signals_are_caught() -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("name", "most"), [("Client", 86), ("AsyncClient", 86), ("handler", 95)])
-def test_a_producer_imports_only_what_it_needs(name, most):
+@pytest.mark.parametrize(
+    ("name", "most_if_lazy", "most_if_eager"),
+    [("Client", 55, 93), ("AsyncClient", 55, 93), ("handler", 40, 101)],
+)
+def test_a_producer_imports_only_what_it_needs(name, most_if_lazy, most_if_eager):
     """Every web process pays for these imports. Only our own modules are counted: the number of the
     standard library's depends on the version of Python."""
+    most = most_if_lazy if sys.version_info >= (3, 15) else most_if_eager  # 3.14 ignores __lazy_modules__
     loaded = modules_after(f"from chronosd import {name}")
     assert {"pydantic", "yaml", "click", "chronosd.inspector", "chronosd.config.schema"}.isdisjoint(loaded)
     assert len([module for module in loaded if module.startswith("chronosd")]) <= most
