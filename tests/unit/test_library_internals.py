@@ -14,6 +14,7 @@ import pytest
 from chronosd import InvalidTask
 from chronosd.handlers.schedules import check_caller
 from chronosd.worker.process import preload
+from tests.support.apps.application import run_python
 from tests.support.waiting import LONG_S
 
 
@@ -83,3 +84,18 @@ def test_an_inherited_socket_server_can_be_shut_down_without_its_thread():
     stopping.start()
     stopping.join(LONG_S)
     assert not stopping.is_alive()
+
+
+@pytest.mark.integration
+def test_a_fork_calls_its_own_finalizers_at_its_exit_and_not_the_inherited_ones(tmp_path):
+    program = """if True:
+        import os, weakref
+        from chronosd.worker.process import exit_hooks
+
+        weakref.finalize(os, os.write, 1, b"inherited")
+        exit_hooks.forget_inherited()
+        weakref.finalize(os, os.write, 1, b"own")
+        exit_hooks.run()
+        os._exit(0)
+    """
+    assert run_python(tmp_path, "-c", program) == "own"
