@@ -20,7 +20,7 @@ from tests.support.interfaces.browser import expect
 from tests.support.manual.documents import DOCUMENTS
 from tests.support.manual.questions import QUESTIONS
 from tests.support.manual.reference import CLASSES, INTERNAL_MEMBERS
-from tests.support.waiting import LONG_S
+from tests.support.waiting import LONG_S, wait_until
 
 pytestmark = [pytest.mark.site, pytest.mark.integration]
 
@@ -172,13 +172,22 @@ def test_a_reader_sees_the_picture_searches_and_follows_a_result(page, url):
 @pytest.mark.browser
 def test_the_search_answers_questions_and_finds_names_and_unfinished_words(page, url):
     """This is in the gate, because the search worker depends on messages that Zensical does not document."""
+    held = []
+    page.route("**/workers/search*", lambda route: held.append(route))
     page.goto(url)
     page.locator(".md-search__button").click()
+    page.get_by_role("combobox").fill("sched")  # a reader may type before the worker is ready
+    wait_until(lambda: page.get_by_text("Loading search").is_visible() and held)[0].continue_()
     first = page.get_by_role("option").first
-    typed = {"sched": "chedul", "idempoten": "idempotency", "sql": "SQL", "wait_idle": "wait_idle"}
+    first.wait_for()  # for up to LONG_S, because the worker has to build its index
+    expect(first.locator("h2")).to_contain_text("chedul")
+
+    typed = {"idempoten": "idempotency", "sql": "SQL", "wait_idle": "wait_idle"}
     for question, heading in {**typed, "timeout": "How do I set a timeout", **QUESTIONS}.items():
         page.get_by_role("combobox").fill(question)
         expect(first.locator("h2")).to_contain_text(heading)
+
+    page.get_by_role("combobox").fill("sentinel")
     expect(first.locator("h2 mark")).to_have_text("Sentinel")
 
     page.get_by_role("combobox").fill("cancel")
