@@ -21,6 +21,11 @@ def _has(*modules: str) -> bool:
     return all(importlib.util.find_spec(name) is not None for name in modules)
 
 
+def chromium_path() -> str | None:
+    """Prefers the headless shell: the full browser also builds a window, with its toolbar, for each tab."""
+    return shutil.which("chromium-headless-shell") or shutil.which("chromium")
+
+
 def with_inotify_limit(name: str, limit: int) -> list[str]:
     """The beginning of a command that runs in a user namespace with its own, lower limit."""
     script = f'echo {limit} > /proc/sys/user/max_inotify_{name} && exec "$@"'
@@ -34,7 +39,7 @@ def _has_user_namespaces() -> bool:
 
 NEEDS: dict[str, Callable[[], object]] = {
     "axe": lambda: "AXE_CORE" in os.environ,
-    "browser": lambda: shutil.which("chromium") and _has("playwright"),
+    "browser": lambda: chromium_path() and _has("playwright"),
     "celery_sources": lambda: "CELERY_SOURCES" in os.environ,
     "databases": lambda: (
         shutil.which("mariadbd")

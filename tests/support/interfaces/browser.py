@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import psutil
 import pytest
 
+from tests.needs import chromium_path
 from tests.support.daemons.daemon import Daemon
 from tests.support.processes import OF_THE_SESSION
 
@@ -36,7 +36,7 @@ def chromium() -> Iterator[Browser]:
     before = _descendants()
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(
-            executable_path=shutil.which("chromium"),
+            executable_path=chromium_path(),
             chromium_sandbox=os.geteuid() != 0,  # Chromium refuses to start as root with it
             args=[
                 "--disable-gpu",
