@@ -6,8 +6,9 @@ its exit handlers. It differs from a new interpreter in three ways: it does not 
 hash seed with its siblings, and it does not destroy its modules at exit. A test that depends on one of these
 has the marker ``fresh_interpreters``; the option of the same name applies to all tests.
 
-Python reads some variables only when it starts, so each set of their values has its own server, as does
-each ``preload``. A process with another ``PYTHONPATH`` may import other code, and is never forked.
+Python reads some variables only when it starts, so each set of their values has its own server. For each
+``preload``, that server forks a further one. A process with another ``PYTHONPATH`` may import other code, and
+is never forked.
 """
 
 import contextlib
@@ -78,19 +79,25 @@ Process = Forked | subprocess.Popen[bytes]
 class _Server:
     """A process of ``fork_server_main``, which exits when its socket is closed."""
 
+    process: Process
+
     def __init__(self, variables: Mapping[str, str], preload: Sequence[str]) -> None:
         main = str(Path(__file__).with_name("fork_server_main.py"))
         self._socket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with theirs:
-            self.process = subprocess.Popen(
-                [sys.executable, main, str(theirs.fileno()), *preload],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.DEVNULL,
-                stderr=subprocess.DEVNULL,
-                pass_fds=[theirs.fileno()],
-                # setproctitle overwrites the environment, so its size limits the length of titles
-                env={**variables, "ROOM_FOR_TITLES": " " * 2000},
-            )
+        with theirs, open(os.devnull, "wb") as nothing:
+            if preload:
+                fds = [theirs.fileno(), nothing.fileno(), nothing.fileno()]  # the socket is its stdin
+                self.process = _server(variables, ()).fork([main, "0", *preload], ROOT, variables, fds)
+            else:
+                self.process = subprocess.Popen(
+                    [sys.executable, main, str(theirs.fileno())],
+                    stdin=subprocess.DEVNULL,
+                    stdout=nothing,
+                    stderr=nothing,
+                    pass_fds=[theirs.fileno()],
+                    # setproctitle overwrites the environment, so its size limits the length of titles
+                    env={**variables, "ROOM_FOR_TITLES": " " * 2000},
+                )
         OF_THE_SESSION.add(self.process.pid)
 
     def fork(self, words: Sequence[str], cwd: Path, env: Mapping[str, str], fds: list[int]) -> Forked:
@@ -109,6 +116,13 @@ class _Server:
 
 _servers: dict[object, _Server] = {}
 _lock = threading.Lock()
+
+
+def _server(variables: Mapping[str, str], preload: Sequence[str]) -> _Server:
+    key = frozenset(variables.items()), tuple(preload)
+    if key not in _servers:
+        _servers[key] = _Server(variables, preload)
+    return _servers[key]
 
 
 def start(
@@ -134,11 +148,10 @@ def start(
             command = [*launcher, *words[2:]] if launcher else [sys.executable, *words]
             return subprocess.Popen(command, cwd=cwd, env=env, preexec_fn=die_with_tests, **streams)
         variables = {name: value for name, value in env.items() if name.startswith(_READ_AT_START)}
+        variables.pop("PYTHONFAULTHANDLER", None)  # the forked process applies it
+        fds = [stream.fileno() for stream in streams.values()]
         with _lock:
-            key = frozenset(variables.items()), tuple(preload)
-            if key not in _servers:
-                _servers[key] = _Server(variables, preload)
-            return _servers[key].fork(words, cwd, env, [stream.fileno() for stream in streams.values()])
+            return _server(variables, preload).fork(words, cwd, env, fds)
 
 
 def run(

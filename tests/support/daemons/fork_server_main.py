@@ -2,6 +2,7 @@
 
 import atexit
 import ctypes
+import faulthandler
 import gc
 import importlib.metadata
 import json
@@ -84,6 +85,8 @@ def enter(request, fds):
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["env"])
+    if os.environ.get("PYTHONFAULTHANDLER"):
+        faulthandler.enable()
     sys.orig_argv = [sys.executable, *request["words"]]
     setproctitle.setproctitle(os.fsencode(" ".join(sys.orig_argv)).decode(errors="replace"))
 

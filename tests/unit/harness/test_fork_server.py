@@ -13,7 +13,7 @@ from tests.support.daemons.daemon import ROOT
 pytestmark = pytest.mark.integration
 
 FACTS = """
-import atexit, json, os, sys, threading, time
+import atexit, faulthandler, json, os, sys, threading, time
 
 atexit.register(print, "exit handler", file=sys.stderr)
 threading.Thread(target=lambda: (time.sleep(0.05), print("thread", file=sys.stderr))).start()
@@ -27,6 +27,7 @@ facts = {
     # a build of Python without getrandom keeps that device open once it has used it
     "fds": [fd for fd in fds if os.path.lexists(fd) and os.readlink(fd) != "/dev/urandom"],
     "encoding": sys.stdout.encoding,
+    "has_fault_handler": faulthandler.is_enabled(),
     "stdin": sys.stdin.read(),
     "main": [__name__, __spec__ and __spec__.name, globals().get("__file__")],
     "is_main": vars(sys.modules["__main__"]) is globals(),
@@ -39,19 +40,24 @@ ENV = {"PYTHONPATH": str(ROOT), "LANG": "C.UTF-8"}
 
 @pytest.fixture(params=["module", "code", "script"])
 def run(request, tmp_path, monkeypatch):
-    def run(source, *, enabled=True, timeout_s=60, **env):
+    def run(source, *, enabled=True, timeout_s=60, preload=(), **env):
         monkeypatch.setattr(fork_server, "enabled", enabled)
         (tmp_path / "program.py").write_text(source)
         program = {"module": ["-m", "program"], "code": ["-c", source], "script": ["program.py"]}
         words = (*program[request.param], os.fsdecode(b"caf\xe9"))
-        return fork_server.run(*words, cwd=tmp_path, env=ENV | env, stdin="given", timeout_s=timeout_s)
+        return fork_server.run(
+            *words, cwd=tmp_path, env=ENV | env, stdin="given", timeout_s=timeout_s, preload=preload
+        )
 
     return run
 
 
-@pytest.mark.parametrize("env", [{"OTHER": "1"}, {"PYTHONIOENCODING": "ascii"}])
-def test_it_differs_from_a_new_interpreter_only_in_its_imports(run, env):
-    forked, fresh = run(FACTS, **env), run(FACTS, enabled=False, **env)
+@pytest.mark.parametrize(
+    ("env", "preload"),
+    [({"OTHER": "1"}, ()), ({"PYTHONIOENCODING": "ascii"}, ()), ({"PYTHONFAULTHANDLER": "1"}, ["colorsys"])],
+)
+def test_it_differs_from_a_new_interpreter_only_in_its_imports(run, env, preload):
+    forked, fresh = run(FACTS, preload=preload, **env), run(FACTS, enabled=False, **env)
     facts, is_preloaded = json.loads(forked.stdout)
     assert is_preloaded
     assert json.loads(fresh.stdout) == [facts, False]
