@@ -5,7 +5,7 @@ import sys
 import threading
 
 import pytest
-from asgiref.sync import sync_to_async
+from asgiref.sync import async_to_sync, sync_to_async
 from django.core.handlers.base import BaseHandler
 from django.http import HttpRequest, HttpResponse
 from django.urls import path
@@ -14,6 +14,7 @@ from chronosd import InvalidTask
 from chronosd.contrib.django import connections
 from chronosd.handlers.schedules import check_caller
 from chronosd.testing import make_task
+from chronosd.testing.inline_worker import _as_loop_of_asgiref
 from tests.support.apps.django_settings import default_settings as default_settings
 
 
@@ -59,3 +60,18 @@ def test_asgiref_gives_concurrent_tasks_their_own_threads_and_a_later_task_an_id
         executor.shutdown()
     assert len(first) == 2
     assert second == first
+
+
+def test_asgiref_runs_an_inline_task_in_the_loop_of_the_lifespan():
+    async def find_loop():
+        return asyncio.get_running_loop()
+
+    def inline(loop):
+        with _as_loop_of_asgiref(loop):
+            return async_to_sync(find_loop)()
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        assert await loop.run_in_executor(None, inline, loop) is loop
+
+    asyncio.run(main())
