@@ -13,9 +13,11 @@ import pytest
 
 from chronosd import InvalidTask
 from chronosd.handlers.schedules import check_caller
+from chronosd.worker.auto.proc import Proc
 from chronosd.worker.process import preload
+from chronosd.worker.profile.wall_clock import _gil_addresses
 from tests.support.apps.application import run_python
-from tests.support.waiting import LONG_S
+from tests.support.waiting import LONG_S, wait_until
 
 
 @pytest.mark.frameworks
@@ -84,6 +86,28 @@ def test_an_inherited_socket_server_can_be_shut_down_without_its_thread():
     stopping.start()
     stopping.join(LONG_S)
     assert not stopping.is_alive()
+
+
+def test_a_thread_that_waits_for_the_gil_is_told_from_one_that_waits_for_a_lock():
+    proc, over = Proc("/proc"), threading.Event()
+
+    def compute():
+        while not over.is_set():
+            pass
+
+    def waits_for(thread):
+        call = proc.read(f"/proc/self/task/{thread.native_id}/syscall").split()  # keeps the GIL
+        return len(call) > 3 and ("the GIL" if int(call[1], 16) in _gil_addresses() else "a lock")
+
+    computing, waiting = threads = [threading.Thread(target=target) for target in (compute, over.wait)]
+    for thread in threads:
+        thread.start()
+    try:
+        wait_until(lambda: (waits_for(computing), waits_for(waiting)) == ("the GIL", "a lock"))
+    finally:
+        over.set()
+        for thread in threads:
+            thread.join()
 
 
 @pytest.mark.integration

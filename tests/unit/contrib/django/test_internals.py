@@ -1,17 +1,20 @@
-"""The private names of Django's request handlers and of asgiref still have their effects."""
+"""The private names of Django and asgiref, and the patch of unittest, still have their effects."""
 
 import asyncio
+import inspect
 import sys
 import threading
+import unittest
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.handlers.base import BaseHandler
 from django.http import HttpRequest, HttpResponse
+from django.test import SimpleTestCase
 from django.urls import path
 
 from chronosd import InvalidTask
-from chronosd.contrib.django import connections
+from chronosd.contrib.django import connections, recording
 from chronosd.handlers.schedules import check_caller
 from chronosd.testing import make_task
 from chronosd.testing.inline_worker import _as_loop_of_asgiref
@@ -75,3 +78,18 @@ def test_asgiref_runs_an_inline_task_in_the_loop_of_the_lifespan():
         assert await loop.run_in_executor(None, inline, loop) is loop
 
     asyncio.run(main())
+
+
+def test_each_of_djangos_test_cases_begins_by_forgetting_the_recorded_tasks(default_settings, monkeypatch):
+    events = []
+
+    class Case(SimpleTestCase):
+        def runTest(self):  # noqa: N802 - the name is unittest's
+            events.append("test")
+
+    monkeypatch.setattr(unittest.TestCase, "run", inspect.unwrap(unittest.TestCase.run))
+    monkeypatch.setattr(recording, "reset", lambda: events.append("reset"))
+    recording._reset_before_each_test_case.__wrapped__()
+    for _ in range(2):
+        Case()(unittest.TestResult())
+    assert events == ["reset", "test", "reset", "test"]
