@@ -11,5 +11,11 @@ QUESTIONS = {
     "p95 per kind": "How long does each kind",
     "which breaking changes affect me": "Which breaking changes",
     "sentinel": "Sentinel",
+    "does it support RabbitMQ?": "Not available",
+    "can I use SQS as the broker?": "Not available",
+    "does it run on Windows?": "Not available",
+    "pickle serializer": "Not available",
+    "broadcast to all workers": "Not available",
+    "is there a REST API?": "Not available",
 }
 """Maps each question to a part of the answer's heading."""

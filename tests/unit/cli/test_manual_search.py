@@ -37,6 +37,13 @@ def test_a_question_finds_its_answer_first(question, heading, capsys):
     assert heading in answer(capsys, question).partition("\n")[0]
 
 
+@pytest.mark.parametrize(
+    "question", ["exactly once delivery", "backfill missed occurrences", "macOS support", "a class's method"]
+)
+def test_a_question_about_a_missing_feature_also_gets_the_table_of_workarounds(question, capsys):
+    assert "faq: Not available" in answer(capsys, question)
+
+
 def test_a_question_gets_the_same_sections_without_quotes_and_from_a_search_that_finds_no_line(capsys):
     question = "retry a failed job automatically"
     text = answer(capsys, question)
