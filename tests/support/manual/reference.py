@@ -58,17 +58,9 @@ def tables():
             "Commands": dict(_commands(root_command, [])),
             "Signals": {f"`{caught.name}`": "" for caught in CAUGHT},
             "Environment variables": {f"`{name}`": "" for name in _variables(sources)},
-            "Codes of doctor": {
-                f"`{code}` | {row.meaning}": f"{row.when.value}{_condition(row)}"
-                for code, row in CODES.items()
-            },
+            "Codes of doctor": {f"`{code}`": row.meaning for code, row in CODES.items()},
         },
-        "alerts": {
-            "What is reported": {
-                when.value: ", ".join(f"`{code}`" for code, row in CODES.items() if row.when is when)
-                for when in When
-            },
-        },
+        "alerts": {"What is reported": _alerts()},
         "architecture": {
             "Redis keys": {  # the page lists only the main keys
                 f"`{key}` | {type_}": ""
@@ -174,6 +166,14 @@ def _variables(sources):
     pattern = r'(?:environ(?:\.\w+\(|\[)"|"(?=CHRONOSD_\w))([A-Z_]+)"'
     names = {name for source in sources for name in re.findall(pattern, source)}
     return sorted(names - INTERNAL_VARIABLES - DJANGO_SETTINGS)
+
+
+def _alerts():
+    """Returns the codes of doctor, grouped by when alerts report them."""
+    groups = {}
+    for code, row in sorted(CODES.items(), key=lambda item: list(When).index(item[1].when)):
+        groups.setdefault(f"{row.when.value}{_condition(row)}", []).append(f"`{code}`")
+    return {when: ", ".join(codes) for when, codes in groups.items()}
 
 
 def _condition(row):
