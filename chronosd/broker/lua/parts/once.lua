@@ -3,8 +3,7 @@
 -- A client resends a call whose reply was lost, and by then the task may have run and been deleted. A call therefore
 -- stores its name and its reply under the key of its caller, which makes one call at a time. A resent call gets the
 -- stored reply, and does nothing.
-local KEPT_MS = '600000' -- see RESEND_S in once.py; a string, so that the server need not format it
-local caller, call_name = KEYS[#KEYS], ARGV[1]
+--#include caller
 
 -- Returns the stored reply if this call was executed before; nil if the call is new.
 local function earlier_reply()

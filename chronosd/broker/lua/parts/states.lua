@@ -1,6 +1,5 @@
--- Part of other scripts. The values of a task's hash field `state`, numbered as in chronosd.task.State and chronos-go.
-local PENDING, ACTIVE, COMPLETED, RETRY, ARCHIVED, SCHEDULED = '1', '2', '3', '4', '5', '6'
-
+-- Part of other scripts. The states of a task, and whether a state is final.
+--#include state_values
 local function has_ended(state)
   return state == COMPLETED or state == ARCHIVED
 end

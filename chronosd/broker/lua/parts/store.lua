@@ -1,7 +1,6 @@
--- Part of other scripts. Stores a new task in its location and in its hash. Every new task is stored through this part.
+-- Part of other scripts. Stores a new task in its location and in its hash. Only enqueue_single.lua does that itself.
 --#include clock
---#include long_message
---#include trace
+--#include store_extras
 
 -- `call` is redis.call or redis.pcall. With redis.pcall an error is returned, and nothing is stored.
 -- `location` is the stream, or with a `score` in unix seconds the set for the task's state.
@@ -23,7 +22,5 @@ local function store(call, key, id, msg, state, location, score, trace, sets)
     end
   end
   call('HSET', key, 'msg', msg, 'state', state, 'enqueued_at', now_ms)
-  local head = head_if_long(msg)
-  if head then call('HSET', key, 'head', head) end -- for read_status.lua
-  if trace then leave_trace(key, trace) end
+  store_extras(call, key, msg, trace)
 end
