@@ -22,6 +22,6 @@ async def ticks(per_s: int, seconds: int) -> AsyncIterator[float]:
 
 
 @handler("flood")
-def flood(count: int) -> Iterator[str]:
+def flood(count: int, size: int) -> Iterator[str]:
     for n in range(count):
-        yield f"token {n % 1000}"
+        yield str(n).ljust(size)
