@@ -2,7 +2,7 @@
 
 ``lateness``  the median time from a sync handler's end to its waiter, beside Celery; the two take turns
 ``waiters``   the commands and connections of 2,000 async waiters in one process
-``pieces``    the median time from ``yield`` to the reader, for one task with 40 pieces a second, beside Celery
+``pieces``    the median time from ``yield`` to the reader, at 40 pieces a second, beside Celery
 ``streams``   the same for 200 such tasks at once
 ``flood``     the pieces per second that one sync task passes to one reader, beside Celery
 
