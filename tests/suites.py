@@ -10,9 +10,11 @@ costly suite. ``--all`` or a path selects everything. Tests get these markers he
 ``costly``  the tests in `COSTLY`
 ``once``    costly tests outside ``tests/daemon``: the default of ``.ci/run`` runs them on one Python
 
-Both suites contain only tests of the gate that need nothing more, and only quick unit tests.
+Both suites contain only tests of the gate that need nothing more, and only quick unit tests. The tests
+that ``left_to_slow.toml`` lists get the marker ``slow``; that file states its rules.
 """
 
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -78,6 +80,9 @@ COSTLY = (
 )
 """Prefixes of tests that the gate runs on the oldest Python and Redis, but that are too costly for `CORE`."""
 
+LEFT_TO_SLOW = tomllib.loads(Path(__file__).with_name("left_to_slow.toml").read_text("utf-8"))
+"""The rules that take tests out of the gate, keyed by the path of a test file below ``tests``."""
+
 _INCLUDED = {"core": CORE, "costly": COSTLY}
 _EXCLUDED = {"core": (*COSTLY, "tests/unit/docs/"), "costly": ()}
 _LAST_LINE = pytest.StashKey[str]()
@@ -106,6 +111,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
+    if _is_left_to_slow(item.nodeid):
+        item.add_marker("slow")
     slow = item.get_closest_marker("slow")
     needs = bool(_needs(item))
     gate = slow is None or slow.kwargs.get("in_gate", False)
@@ -150,6 +157,16 @@ def pytest_unconfigure(config: pytest.Config) -> None:
     reporter = config.pluginmanager.get_plugin("terminalreporter")
     if reporter and _LAST_LINE in config.stash:
         reporter.write_line(config.stash[_LAST_LINE])
+
+
+def _is_left_to_slow(test_id: str) -> bool:
+    """Whether a rule of `LEFT_TO_SLOW` applies to the test."""
+    path, _, test = test_id.removeprefix("tests/").partition("::")
+    name, _, variant = test.partition("[")
+    rules = LEFT_TO_SLOW.get(path, {})
+    if kept := rules.get("variants", {}).get(name):
+        return not any(text in variant for text in kept)
+    return name in rules.get("covered", ())
 
 
 def collected_files(config: pytest.Config) -> list[Path]:

@@ -4,7 +4,7 @@ import shlex
 
 import pytest
 
-from tests.suites import CORE, COSTLY
+from tests.suites import CORE, COSTLY, LEFT_TO_SLOW
 from tests.support.apps.application import run_python, write_files
 from tests.support.daemons.daemon import ROOT
 
@@ -93,6 +93,22 @@ def test_the_costly_suite_has_its_listed_tests_and_only_those_of_daemons_run_on_
 
 
 @pytest.mark.integration
+def test_the_gate_leaves_out_covered_tests_and_the_variants_that_are_not_listed(run, tmp_path):
+    path, rules = next(entry for entry in LEFT_TO_SLOW.items() if {"covered", "variants"} <= entry[1].keys())
+    covered, (varied, kept) = rules["covered"][0], next(iter(rules["variants"].items()))
+    source = f"""
+        import pytest
+        def {covered}(): pass
+        def test_other(): pass
+        @pytest.mark.parametrize("variant", ["unlisted", {kept[0]!r}])
+        def {varied}(variant): pass
+        """
+    write_files(tmp_path, {f"tests/{path}": source})
+    left_out = run("--collect-only", "--all", "-m", "slow and not gate")[:-2]
+    assert left_out == [f"tests/{path}::{covered}", f"tests/{path}::{varied}[unlisted]"]
+
+
+@pytest.mark.integration
 def test_the_parts_of_a_run_have_each_test_once_and_keep_a_file_together(run):
     parts = [run("--collect-only", "--all", f"--part={number}/2")[:-2] for number in (1, 2)]
     assert sorted(parts[0] + parts[1]) == [
@@ -155,6 +171,16 @@ def test_every_part_of_the_core_suite_exists():
         path, _, test = prefix.partition("::")
         assert list(ROOT.glob(f"{path}*"))
         assert not test or f"def {test}" in (ROOT / path).read_text()
+
+
+def test_the_tests_that_are_left_to_slow_exist_and_so_do_those_that_cover_them():
+    for path, rules in LEFT_TO_SLOW.items():
+        assert rules.keys() in ({"variants"}, {"covered", "by"}, {"variants", "covered", "by"}), path
+        listed = [f"{path}::{name}" for name in (*rules.get("covered", ()), *rules.get("variants", ()))]
+        for test in (*listed, *rules.get("by", ())):
+            file, _, name = test.partition("::")
+            assert f"def {name}" in (ROOT / "tests" / file).read_text(), test
+            assert test in listed or name not in LEFT_TO_SLOW.get(file, {}).get("covered", ()), test
 
 
 def test_the_folders_of_unit_and_broker_tests_are_those_of_the_source():
