@@ -7,15 +7,16 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from socketserver import BaseRequestHandler, BaseServer
-from types import FunctionType, NoneType
+from types import FunctionType, NoneType, SimpleNamespace
 
 import pytest
 
 from chronosd import InvalidTask
 from chronosd.handlers.schedules import check_caller
+from chronosd.testing import make_task
 from chronosd.worker.auto.proc import Proc
 from chronosd.worker.process import preload
-from chronosd.worker.profile.wall_clock import _gil_addresses
+from chronosd.worker.profile.wall_clock import WallClock, _gil_addresses
 from tests.support.apps.application import run_python
 from tests.support.waiting import LONG_S, wait_until
 
@@ -108,6 +109,20 @@ def test_a_thread_that_waits_for_the_gil_is_told_from_one_that_waits_for_a_lock(
         over.set()
         for thread in threads:
             thread.join()
+
+
+def test_a_profile_finds_the_thread_of_the_pool_that_runs_a_call():
+    over = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            thread = pool.submit(threading.current_thread).result(LONG_S)
+            call = pool.submit(over.wait)
+            wait_until(call.running)
+            pool.calls = {(task := make_task(None)): [call]}
+            profile = SimpleNamespace(_executor=SimpleNamespace(default_pool=pool))
+            assert WallClock._pool_threads(profile, sys._current_frames()) == {task.id: thread}
+        finally:
+            over.set()
 
 
 @pytest.mark.integration
