@@ -9,12 +9,13 @@ import pytest
 
 from chronosd import AsyncClient, Chain, Client, Group
 from chronosd.broker.commands import Attempts, Command
+from chronosd.broker.connection.replies import classify
 from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks.cancel import Cancellation, mark_cancelled
 from chronosd.broker.tasks.enqueue import NewTask, enqueue
 from chronosd.broker.tasks.once import RESEND_S, resend_until_answered
 from chronosd.cli.main import main
-from chronosd.errors import BrokerUnavailable
+from chronosd.errors import BrokerUnavailable, ErrorClass
 from chronosd.inspector.inspector import Inspector
 from chronosd.task import State
 from tests.support.queues.bench import Bench
@@ -109,6 +110,26 @@ def test_of_many_tasks_none_runs_twice_where_a_reply_is_lost_in_the_middle(
         made = client.enqueue_many([("k",)] * 6000)
     assert proxy.lost == 1
     assert sorted(ran + run_all(flow)) == sorted(info.id for info in made)
+
+
+@pytest.mark.parametrize(
+    ("refusal", "may_be_stored"),
+    [
+        ("MISCONF Errors writing to the AOF file: No space left on device", True),
+        ("NOPERM this user has no permissions to run the 'evalsha' command", True),
+        ("OOM command not allowed when used memory > 'maxmemory'", False),  # a receipt would have answered
+    ],
+)
+def test_a_refusal_after_a_lost_reply_does_not_deny_a_task_that_may_be_stored(ns, refusal, may_be_stored):
+    lost = BrokerUnavailable("closed", maybe_enqueued=True, trouble=ErrorClass.RECONNECT)
+    command = enqueue(ns.queue("q"), [NewTask("a", b"{}")])
+    attempts = resend_until_answered([command], monotonic() + LONG_S, first=lost)
+    next(attempts)
+    with pytest.raises(StopIteration) as end:
+        attempts.send([classify(refusal)])
+    (error,) = end.value.value
+    assert refusal in str(error)
+    assert getattr(error, "maybe_enqueued", False) is may_be_stored
 
 
 def test_what_an_operator_did_is_no_error_because_the_reply_was_lost(
