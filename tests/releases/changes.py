@@ -30,7 +30,7 @@ CHANGES = (
     Change("silence the root logger with a `NullHandler`"),
     Change("start a shared process in an async handler, and read its pipes"),
     Change("declare one function twice for one kind, with different options or schedules"),
-    Change("decorate an async handler with a plain wrapper whose helper function starts an event loop"),
+    Change("decorate an async handler with a plain wrapper that starts an event loop indirectly"),
     Change("return a generator from a handler whose result is not kept"),
     Change("declare a schedule both here and in chronos-go 1.4 or later"),
     Change("call `task.run` or `task.first` in a task with a key or priority"),

@@ -1,6 +1,7 @@
 """FastAPI's ``Depends`` in the signature of a handler."""
 
 import functools
+from contextlib import ExitStack
 from typing import Annotated
 
 import pytest
@@ -73,6 +74,17 @@ def test_a_task_that_uses_the_unresolved_default_fails_with_the_remedy(marker):
         client.enqueue(call)
 
 
+@pytest.mark.parametrize(
+    "use", [lambda user: user["id"], lambda user: 1 + user, list, ExitStack().enter_context]
+)
+def test_other_uses_of_the_unresolved_default_fail_with_the_remedy(marker, use):
+    @handler("uses")
+    def uses(user: dict = marker):
+        use(user)
+
+    assert run(uses.bind()).error.count("supplied") == 1
+
+
 def test_a_dependency_that_only_guards_the_view_does_not_stop_the_task(marker):
     @handler("guarded")
     def guarded(_user: str = marker):
@@ -89,13 +101,13 @@ def test_a_supplied_dependency_causes_no_warning(form, marker):
     assert run(greet.bind()).result == b'"Ada"'
 
 
-def test_a_handler_that_takes_a_task_does_not_load_unless_a_decorator_may_resolve_it(marker):
+def test_a_handler_that_takes_a_task_gets_the_remedy_unless_a_decorator_resolves_it(marker):
     def with_default(task: Task[None], user: str = marker):
         return user.title()
 
     def with_annotation(task: Task[None], user: Annotated[str, marker]): ...
 
-    for func in (with_default, with_annotation):
-        with pytest.raises(HandlerError, match=f"parameter user.*{REMEDY}"):
-            make_handler("greet", func)
+    with pytest.raises(HandlerError, match=f"parameter user.*{REMEDY}"):
+        make_handler("greet", with_annotation)
+    assert "supplied" in run(with_default).error
     assert run(functools.wraps(with_default)(lambda task: with_default(task, "ada"))).result == b'"Ada"'

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Generic, NotRequired, TypedDict, TypeVar
 
 import pytest
+import uvloop
 from asgiref.sync import async_to_sync
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, field_validator
 
@@ -219,10 +220,28 @@ def test_a_wrapper_whose_helper_starts_a_loop_is_not_repeated_and_gets_the_remed
                 raise
             raise raised from error
 
-    with pytest.raises(raised) as failure:
+    with pytest.raises(RuntimeError, match=r"call asyncio\.run directly in the wrapper"):
         call(make_handler("kind", wrapper), Welcome(5))
     assert calls == [1]
-    assert "call asyncio.run in the wrapper itself" in from_exception(failure.value).stack
+
+
+def test_a_wrapper_that_reenters_uvloop_gets_the_remedy() -> None:
+    @functools.wraps(asynchronous)
+    def wrapper(task: Any) -> Any:
+        loop = asyncio.get_running_loop()
+        return loop.run_until_complete(loop.create_future())
+
+    with pytest.raises(RuntimeError, match="cannot start another"):
+        uvloop.run(make_handler("kind", wrapper).func(None))
+
+
+def test_another_error_of_a_wrapper_is_unchanged() -> None:
+    @functools.wraps(asynchronous)
+    def wrapper(task: Any) -> Any:
+        raise RuntimeError("the feedback loop is already running")
+
+    with pytest.raises(RuntimeError, match=r"^the feedback loop is already running$"):
+        call(make_handler("kind", wrapper), Welcome(5))
 
 
 def test_a_decorator_that_hides_the_parameters_is_refused_with_the_remedy() -> None:
