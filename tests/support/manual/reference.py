@@ -169,11 +169,12 @@ def _variables(sources):
 
 
 def _alerts():
-    """Returns the codes of doctor, grouped by when alerts report them."""
+    """Returns the codes of doctor, grouped by when alerts report them. The usual case lists none."""
     groups = {}
     for code, row in sorted(CODES.items(), key=lambda item: list(When).index(item[1].when)):
         groups.setdefault(f"{row.when.value}{_condition(row)}", []).append(f"`{code}`")
-    return {when: ", ".join(codes) for when, codes in groups.items()}
+    listed = {when: ", ".join(codes) for when, codes in groups.items() if when != "at once"}
+    return {**listed, "at once": "all other codes"}
 
 
 def _condition(row):
