@@ -8,33 +8,21 @@
 --          only how many were pending. If some were not, the lost entries are those missing from the stream, because
 --          every script that acknowledges an entry also deletes it. This test needs the confirmation by the hash,
 --          because a server that has lost the delivery still has the entry, waiting for another run.
---#include acknowledge
---#include orphans
---#include owns
---#include states
---#include unlock
+--#include state_values
 local stream, group, prefix, fetched = KEYS[1], ARGV[1], ARGV[2], ARGV[3] == '1'
 local entries, ids, locks = cjson.decode(ARGV[4]), cjson.decode(ARGV[5]), cjson.decode(ARGV[6])
-local n, own, keys, locked, with_steps, lost = 0, {}, {}, {}, {}, {}
+local pcall, n, own, keys, locked, with_steps, unconfirmed, lost = redis.pcall, 0, {}, {}, {}, {}, {}, {}
 
 for i = 1, #entries do
-  local entry, id, lock = entries[i], ids[i], locks[i]
-  local key = prefix .. id
-  local task = fetched and redis.pcall('HMGET', key, 'sid', 'state', 'steps') -- not msg, which may be long
+  local entry, key = entries[i], prefix .. ids[i]
+  local task = fetched and pcall('HMGET', key, 'sid', 'state', 'steps') -- not msg, which may be long
   if task and task[1] == entry and task[2] == ACTIVE then
     n = n + 1
     own[n], keys[n] = entry, key
-    if lock ~= '' then locked[n] = i end
+    if locks[i] ~= '' then locked[n] = i end
     if task[3] then with_steps[n] = true end
-  elseif not acknowledge(stream, group, entry) then
-    lost[#lost + 1] = entry
   else
-    local mine, gone = owns(stream, group, key, entry, fetched)
-    if lock ~= '' and (mine or gone) then unlock(lock, id, prefix) end
-    if mine then
-      orphan_children(key)
-      redis.call('DEL', key)
-    end
+    unconfirmed[#unconfirmed + 1] = i
   end
 end
 
@@ -43,7 +31,25 @@ for i = 1, n, 1000 do
   acked = acked + redis.call('XACK', stream, group, unpack(own, i, math.min(i + 999, n)))
 end
 local ended = keys
-if acked < n or next(locked) or next(with_steps) then
+if acked < n or unconfirmed[1] or next(locked) or next(with_steps) then
+  -- Included only here, so that the usual call does not pay for defining the parts' functions.
+--#include acknowledge
+--#include orphans
+--#include owns
+--#include unlock
+  for _, i in ipairs(unconfirmed) do
+    local entry, key, lock = entries[i], prefix .. ids[i], locks[i]
+    if acknowledge(stream, group, entry) then
+      local mine, gone = owns(stream, group, key, entry, fetched)
+      if lock ~= '' and (mine or gone) then unlock(lock, ids[i], prefix) end
+      if mine then
+        orphan_children(key)
+        redis.call('DEL', key)
+      end
+    else
+      lost[#lost + 1] = entry
+    end
+  end
   ended = {}
   for i = 1, n do
     if acked < n and #redis.call('XRANGE', stream, own[i], own[i]) == 0 then
