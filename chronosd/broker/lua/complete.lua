@@ -11,11 +11,11 @@
 --#include state_values
 local stream, group, prefix, fetched = KEYS[1], ARGV[1], ARGV[2], ARGV[3] == '1'
 local entries, ids, locks = cjson.decode(ARGV[4]), cjson.decode(ARGV[5]), cjson.decode(ARGV[6])
-local pcall, n, own, keys, locked, with_steps, unconfirmed, lost = redis.pcall, 0, {}, {}, {}, {}, {}, {}
+local n, own, keys, locked, with_steps, unconfirmed, lost = 0, {}, {}, {}, {}, {}, {}
 
 for i = 1, #entries do
   local entry, key = entries[i], prefix .. ids[i]
-  local task = fetched and pcall('HMGET', key, 'sid', 'state', 'steps') -- not msg, which may be long
+  local task = fetched and redis.pcall('HMGET', key, 'sid', 'state', 'steps') -- not msg, which may be long
   if task and task[1] == entry and task[2] == ACTIVE then
     n = n + 1
     own[n], keys[n] = entry, key

@@ -8,26 +8,26 @@
 --          if the task cannot be stored.
 --#include caller
 --#include state_values
-local pcall, id, key, msg, trace = redis.pcall, call_name, ARGV[2] .. call_name, ARGV[3], ARGV[6]
+local id, key, msg, trace = call_name, ARGV[2] .. call_name, ARGV[3], ARGV[6]
 
-local last = pcall('SET', caller, id, 'PX', KEPT_MS, 'GET')
+local last = redis.pcall('SET', caller, id, 'PX', KEPT_MS, 'GET')
 if last == id then return 1 end
 if type(last) == 'table' then -- a server that rejects writes now may have stored the task before
   return redis.call('GET', caller) == id and 1 or last
 end
 
-local reply = pcall('XADD', KEYS[1], '*', 'task_id', id)
+local reply = redis.pcall('XADD', KEYS[1], '*', 'task_id', id)
 if type(reply) == 'string' then
   local now_ms
   if string.sub(reply, -2) == '-0' then
     -- Only the first entry of a millisecond is sure to have the clock's time. The first entry of a new stream is one.
     now_ms = string.sub(reply, 1, -3)
-    pcall('SADD', ARGV[4], ARGV[5])
+    redis.pcall('SADD', ARGV[4], ARGV[5])
   else
     local time = redis.call('TIME')
     now_ms = time[1] .. string.sub('00000' .. time[2], -6, -4)
   end
-  reply = pcall('HSET', key, 'msg', msg, 'state', PENDING, 'enqueued_at', now_ms)
+  reply = redis.pcall('HSET', key, 'msg', msg, 'state', PENDING, 'enqueued_at', now_ms)
 end
 if type(reply) == 'table' then
   redis.call('DEL', caller)
