@@ -132,6 +132,22 @@ def test_a_refusal_after_a_lost_reply_does_not_deny_a_task_that_may_be_stored(ns
     assert getattr(error, "maybe_enqueued", False) is may_be_stored
 
 
+def test_enqueue_many_does_not_deny_a_batch_whose_resend_is_refused(fresh_server, fresh_bench):
+    redis, queue = fresh_bench.redis, fresh_bench.namespace.queue("default")
+
+    def refuses_after_the_second_batch():
+        return redis.xlen(queue.stream) == 1000 and redis.execute_command("ACL SETUSER default -evalsha")
+
+    with (
+        Proxy(fresh_server.url) as proxy,
+        Client(proxy.url, namespace=fresh_bench.namespace.prefix, timeout=LONG_S) as client,
+    ):
+        proxy.lose_reply(when=refuses_after_the_second_batch)
+        with pytest.raises(BrokerUnavailable, match="NOPERM") as failure:
+            client.enqueue_many([("k",)] * 1000)
+    assert failure.value.maybe_enqueued
+
+
 def test_what_an_operator_did_is_no_error_because_the_reply_was_lost(
     flow: Flow, proxy: Proxy, url: str
 ) -> None:
