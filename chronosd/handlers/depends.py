@@ -1,6 +1,5 @@
 """Recognizes FastAPI's ``Depends`` and ``Security``, which only its views resolve. Never imports FastAPI."""
 
-import re
 import sys
 
 UNRESOLVED = (
@@ -14,9 +13,15 @@ def is_depends(value: object) -> bool:
     return issubclass(type(value), getattr(sys.modules.get("fastapi.params"), "Depends", ()))
 
 
+def _names_depends(text: object) -> bool:
+    return type(text) is str and "Depends'" in text and "fastapi.params" in sys.modules
+
+
 def explain_unresolved(error: BaseException) -> None:
     """Adds the remedy to the message of Python's error for the use of such a value. Other errors stay."""
-    if type(error) in (AttributeError, TypeError) and "fastapi.params" in sys.modules:
-        match error.args:
-            case (str(text),) if re.search(r"\b(Depends|Security)'", text) and UNRESOLVED not in text:
-                error.args = (f"{text}: {UNRESOLVED}",)
+    if type(error) is AttributeError:
+        is_unresolved = is_depends(error.obj)
+    else:  # a TypeError has only the name of the value's class
+        is_unresolved = type(error) is TypeError and any(map(_names_depends, error.args))
+    if is_unresolved and UNRESOLVED not in str(error):
+        error.args = (f"{error}: {UNRESOLVED}",)

@@ -77,12 +77,23 @@ def test_a_task_that_uses_the_unresolved_default_fails_with_the_remedy(marker):
 @pytest.mark.parametrize(
     "use", [lambda user: user["id"], lambda user: 1 + user, list, ExitStack().enter_context]
 )
-def test_other_uses_of_the_unresolved_default_fail_with_the_remedy(marker, use):
+def test_other_uses_of_the_unresolved_default_fail_with_the_remedy(use):
+    import fastapi
+
+    marker = fastapi.Depends(dict)
+
     @handler("uses")
     def uses(user: dict = marker):
         use(user)
 
     assert run(uses.bind()).error.count("supplied") == 1
+
+
+def test_an_error_about_the_application_s_own_class_is_unchanged(marker):
+    class Security: ...
+
+    error = run(handler("isin")(lambda: Security().isin).bind()).error
+    assert error.endswith("object has no attribute 'isin'")
 
 
 def test_a_dependency_that_only_guards_the_view_does_not_stop_the_task(marker):

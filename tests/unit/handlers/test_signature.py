@@ -202,7 +202,7 @@ def test_a_plain_wrapper_is_called_once_where_it_can_work(wrap: Any) -> None:
     assert calls == [1]
 
 
-@pytest.mark.parametrize("raised", [RuntimeError, LookupError])
+@pytest.mark.parametrize("raised", [RuntimeError, LookupError, chronosd.SkipRetry])
 def test_a_wrapper_whose_helper_starts_a_loop_is_not_repeated_and_gets_the_remedy(raised: Any) -> None:
     calls = []
 
@@ -220,9 +220,10 @@ def test_a_wrapper_whose_helper_starts_a_loop_is_not_repeated_and_gets_the_remed
                 raise
             raise raised from error
 
-    with pytest.raises(RuntimeError, match=r"call asyncio\.run directly in the wrapper"):
+    with pytest.raises(raised) as failure:
         call(make_handler("kind", wrapper), Welcome(5))
     assert calls == [1]
+    assert str(failure.value.__cause__ or failure.value).count("call asyncio.run directly") == 1
 
 
 def test_a_wrapper_that_reenters_uvloop_gets_the_remedy() -> None:
