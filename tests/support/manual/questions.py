@@ -11,7 +11,7 @@ QUESTIONS = {
     "p95 per kind": "How long does each kind",
     "which breaking changes affect me": "Which breaking changes",
     "avoid charging a card twice on retry": "How do I resume a workflow",
-    "run code at worker startup": "How do I load a model",
+    "run code at worker startup": "to load a model",
     "use Depends in a task": "Use Depends",
     "sentinel": "Sentinel",
     "does it support RabbitMQ?": "Not available",
