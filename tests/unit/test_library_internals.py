@@ -3,6 +3,7 @@
 contributing.md lists them all. Each test uses the real library.
 """
 
+import asyncio
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +13,8 @@ from types import FunctionType, NoneType, SimpleNamespace
 import pytest
 
 from chronosd import InvalidTask
+from chronosd.handlers.durable.parking import _LOG_SHIELDED
+from chronosd.handlers.durable.reactions import _has_passed_on
 from chronosd.handlers.schedules import check_caller
 from chronosd.testing import make_task
 from chronosd.worker.auto.proc import Proc
@@ -19,6 +22,31 @@ from chronosd.worker.process import preload
 from chronosd.worker.profile.wall_clock import WallClock, _gil_addresses
 from tests.support.apps.application import run_python
 from tests.support.waiting import LONG_S, wait_until
+
+
+def test_an_exception_that_nobody_has_retrieved_is_recognized():
+    async def fail():
+        raise LookupError
+
+    async def main():
+        branch = asyncio.create_task(fail())
+        await asyncio.wait([branch])
+        before = _has_passed_on(branch)
+        branch.exception()
+        return before, _has_passed_on(branch)
+
+    assert asyncio.run(main()) == (False, True)
+
+
+def test_a_cancelled_shield_leaves_only_known_callbacks():
+    async def main():
+        inner = asyncio.get_running_loop().create_future()
+        outer = asyncio.shield(inner)
+        outer.cancel()
+        await asyncio.wait([outer])
+        return [callback for callback, _ in inner._callbacks or ()]
+
+    assert [callback for callback in asyncio.run(main()) if callback is not _LOG_SHIELDED] == []
 
 
 @pytest.mark.frameworks

@@ -1,12 +1,15 @@
 """Which tests a run selects, and what it reports, in a small project with this project's plugins."""
 
 import shlex
+import subprocess
+import sys
 
 import pytest
 
 from tests.suites import CORE, COSTLY, LEFT_TO_SLOW
 from tests.support.apps.application import run_python, write_files
 from tests.support.daemons.daemon import ROOT
+from tests.support.waiting import LONG_S
 
 PROJECT = {
     "pytest.ini": """
@@ -179,8 +182,23 @@ def test_the_tests_that_are_left_to_slow_exist_and_so_do_those_that_cover_them()
         listed = [f"{path}::{name}" for name in (*rules.get("covered", ()), *rules.get("variants", ()))]
         for test in (*listed, *rules.get("by", ())):
             file, _, name = test.partition("::")
-            assert f"def {name}" in (ROOT / "tests" / file).read_text(), test
+            assert f"def {name}{'(' if name else ''}" in (ROOT / "tests" / file).read_text(), test
             assert test in listed or name not in LEFT_TO_SLOW.get(file, {}).get("covered", ()), test
+
+
+@pytest.mark.slow(in_gate=True)
+@pytest.mark.integration
+def test_each_variant_that_is_kept_in_the_gate_exists():
+    tests = {
+        f"tests/{path}::{name}": kept
+        for path, rules in LEFT_TO_SLOW.items()
+        for name, kept in rules.get("variants", {}).items()
+    }
+    words = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-n0", "--leave-nothing-out", *tests]
+    collected = subprocess.check_output(words, cwd=ROOT, text=True, timeout=LONG_S).splitlines()
+    for test, kept in tests.items():
+        variants = [line.removeprefix(test) for line in collected if line.startswith(f"{test}[")]
+        assert [text for text in kept if not any(text in variant for variant in variants)] == [], test
 
 
 def test_the_folders_of_unit_and_broker_tests_are_those_of_the_source():

@@ -11,14 +11,25 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.core.handlers.base import BaseHandler
 from django.http import HttpRequest, HttpResponse
 from django.test import SimpleTestCase
+from django.test.utils import setup_test_environment, teardown_test_environment
 from django.urls import path
 
 from chronosd import InvalidTask
 from chronosd.contrib.django import connections, recording
+from chronosd.functions.default_client import is_django_test
 from chronosd.handlers.schedules import check_caller
 from chronosd.testing import make_task
 from chronosd.testing.inline_worker import _as_loop_of_asgiref
 from tests.support.apps.django_settings import default_settings as default_settings
+
+
+def test_django_s_test_environment_is_recognized(default_settings):
+    assert not is_django_test()
+    setup_test_environment()
+    try:
+        assert is_django_test()
+    finally:
+        teardown_test_environment()
 
 
 @pytest.mark.parametrize("is_async", [False, True])
