@@ -165,9 +165,11 @@ def test_chains_and_groups_go_over_all_nodes_though_workers_are_killed(
     settings = {"queues": dict.fromkeys(queues, 1), "handlers": KINDS, "workers": 2, "max_crashes": 20}
     host = daemon(redis_url=cluster.url, handlers=HANDLERS, config=settings).start()
     ids = [client.enqueue_chain(five_steps(n, (queues[n % 3], *queues[:2]))).id for n in range(20)]
+    killed: list[int] = []
     for kill in range(3):
         wait_until(lambda: host.ledger.ends().total() > 30 * (kill + 1), what="work")  # noqa: B023
-        os.kill(host.wait_workers(2)[0], signal.SIGKILL)
+        killed.append(host.wait_workers(2, without=killed)[0])
+        os.kill(killed[-1], signal.SIGKILL)
     expected = {f"{chain}:{part}" for chain in ids for part in PARTS}
     wait_until(lambda: host.ledger.ends().keys() == expected, what="the end of every chain")
     values = {entry.id: int(entry.note) for entry in host.ledger.entries("value")}
