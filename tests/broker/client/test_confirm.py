@@ -42,6 +42,8 @@ def test_every_way_to_enqueue_waits_once_and_only_if_asked_to(kind, pair):
         "enqueue_chain": Chain().then("a").then("b"),
         "enqueue_group": Group().add("a").add("b").on_complete("c"),
     }
+    with connect(primary.url) as redis:  # a call whose script is missing is sent twice, and waits twice
+        redis.script_load(enqueue(QUEUE, []).script.source)
     for method, argument in calls.items():
         before = waits(primary.url)
         call(kind(primary.url, timeout=30), method, argument)
