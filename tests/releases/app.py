@@ -556,3 +556,39 @@ def poller(task):
         task.step("poll", _poll)
     finally:
         task.step("release", note, f"{task.id}: release, {is_upgraded()}")
+
+
+def _say_words(task):
+    note(f"{task.id}: words")
+    for number in (1, 2):
+        task.emit({"word": number})
+
+
+def narrator(task):
+    yield "zoë"
+    task.step("words", _say_words, task)
+    task.sleep("wait", "1h")
+    yield "the end"
+
+
+async def pager(task):
+    for page in range(task.cursor or 0, 3):
+        yield page
+        task.cursor = page + 1
+
+
+def fallback(task):
+    try:
+        task.step("charge", _charge, task)
+    except Declined as error:
+        code = error.code
+        task.step("second provider", note, f"{task.id}: second provider")
+    if not is_upgraded():
+        raise ConnectionError("the database is away")
+    return code
+
+
+async def unanswered(task):
+    answer = await task.wait_for("go", timeout=0.01)
+    await task.sleep("pause", "1h")
+    return answer or "timed out"

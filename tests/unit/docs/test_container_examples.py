@@ -35,7 +35,7 @@ def test_the_image_has_neither_the_daemons_state_nor_the_manuals_secret_files():
     assert secrets >= {"redis-password", "users"}
     for name in (".chronosd", ".env", *secrets):
         assert any(fnmatch(name, pattern) for pattern in patterns), name
-    for name in ("chronos.yaml", "requirements.txt", "reset-password", "chronosd-4.0.0-py3-none-any.whl"):
+    for name in ("chronos.yaml", "requirements.txt", "reset-password", "chronosd-5.0.0-py3-none-any.whl"):
         assert not any(fnmatch(name, pattern) for pattern in patterns), name
 
 
