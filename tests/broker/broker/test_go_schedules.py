@@ -72,7 +72,6 @@ def test_an_interval_counts_from_the_time_of_the_side_that_came_first(bench):
 
 
 def test_a_daemon_gives_up_its_own_times_for_those_of_a_running_leader(bench):
-    """As after an upgrade from 3.0.0, which has fired beside Go."""
     now = server_now(bench)
     go_fires(bench, (now - 1000) * 1000)
     look(bench, HOURLY, now - 3600)

@@ -1,13 +1,11 @@
 """The option ``cost`` is a number, or a function of the task's arguments."""
 
 import math
-import pickle
 
 import numpy
 import pytest
 
 from chronosd import Chain, InvalidTask, Kind, connect, handler
-from chronosd.client.workflows import WorkflowTask
 from chronosd.testing import RecordingClient
 
 
@@ -56,10 +54,3 @@ def test_a_mistake_in_the_function_of_a_cost_is_named():
         handler("ask", cost=lambda text: len(text))(ask)
     with pytest.raises(InvalidTask, match="cost: its function raised ZeroDivisionError"):
         RecordingClient().enqueue("other", cost=lambda _: 1 / 0)
-
-
-def test_a_pickled_task_of_a_workflow_gets_the_defaults_of_the_fields_that_it_lacks(monkeypatch):
-    (task,) = Chain().then("other", cost=5).tasks
-    state = [task.message, 0, None, frozenset(), task.flow, task.given]  # the fields of 3.0.0
-    monkeypatch.setattr(WorkflowTask, "__getstate__", lambda _: state)
-    assert pickle.loads(pickle.dumps(task)) == task

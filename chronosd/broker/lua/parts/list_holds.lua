@@ -8,8 +8,8 @@ local function list_holds(holds, reasons, paused, now_us)
   local in_force, n_reasons = redis.pcall('ZCOUNT', holds, after, below), redis.pcall('HLEN', reasons)
   if type(in_force) ~= 'number' or type(n_reasons) ~= 'number' or in_force == 0 then return 0, {} end
 
-  -- The members in force include marks, and the reasons include pauses and ended holds. The count is too high only if
-  -- there are marks, and also more than MAX_ENDED ended members.
+  -- The members in force include marks, and the reasons include ended holds and the pauses of format 15. The count is
+  -- too high only if there are marks, and also more than MAX_ENDED ended members.
   local others = redis.call('ZRANGEBYSCORE', holds, '-inf', string.format('%d', now_us), 'LIMIT', 0, MAX_ENDED)
   for _, kind in ipairs(paused) do others[#others + 1] = kind end
   for _, scope in ipairs(others) do n_reasons = n_reasons - redis.call('HEXISTS', reasons, scope) end
