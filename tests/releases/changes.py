@@ -12,4 +12,7 @@ class Change(NamedTuple):
     """The same for observed.txt. A change of behaviour may have no such line in either file."""
 
 
-CHANGES = (Change("list `option-ignored` in `alerts.ignore`"),)
+CHANGES = (
+    Change("list `option-ignored` in `alerts.ignore`"),
+    Change("rerun a task so that it calls a step whose error the handler has collected"),
+)

@@ -129,7 +129,10 @@ def test_a_dead_letter_that_is_run_again_keeps_its_steps(
 ) -> None:
     """Its card was charged. A completed task has done its work, and is run again to repeat it."""
     end_after_a_step(bench, ended)
-    assert bench.runner.drive(actions.run_task(bench.queue, "a", from_start=from_start)) == "moved"
+    assert (
+        bench.runner.drive(actions.run_task(bench.queue, "a", forget="steps" if from_start else ""))
+        == "moved"
+    )
     bench.fetch()
     assert bench.run(read_attempt(bench.queue, "a")).fields == left
 

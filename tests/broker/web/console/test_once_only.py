@@ -18,7 +18,16 @@ from tests.support.servers.plain_client import connect
 
 PAGE = "/tasks/default/refund"
 
-BY_VERSION = {"run", "run-from-start", "delete", "cancel", "force-cancel", "signal", "try-one"}
+BY_VERSION = {
+    "run",
+    "run-from-start",
+    "run-failed-steps",
+    "delete",
+    "cancel",
+    "force-cancel",
+    "signal",
+    "try-one",
+}
 TESTED_ELSEWHERE = {
     "run-workflow": "test_an_older_page_does_not_run_a_workflow_again",
     "run-all": "its confirmation lists the tasks: test_dead_letters_that_come_after_the_question...",
@@ -122,7 +131,7 @@ def test_an_older_page_does_not_run_a_task_that_has_run_since(flow, operator, el
     flow.take("refund")
 
 
-@pytest.mark.parametrize("do", ["run", "run-from-start", "delete", "force-cancel"])
+@pytest.mark.parametrize("do", ["run", "run-from-start", "run-failed-steps", "delete", "force-cancel"])
 def test_an_older_page_is_refused_before_any_question(flow, operator, do):
     dead_letter(flow)
     form = [field for field in button(operator.get(PAGE), "run") if field[0] != "do"]
