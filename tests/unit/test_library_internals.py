@@ -68,7 +68,7 @@ def test_a_view_of_flask_is_recognized():
 def test_a_select_with_a_hint_or_suffix_is_no_plain_query():
     from sqlalchemy import column, select, table
 
-    from chronosd.handlers.libraries.scoped_sessions import _is_plain_query
+    from chronosd.handlers.libraries.scarce_connections import _is_plain_query
 
     orders = table("orders", column("id"))
     plain = select(orders)
