@@ -1,14 +1,18 @@
 """Returns the connections of waiting attempts to a pool that is running out.
 
-The session must be unable to notice. Its transaction must be implicit, have no snapshot, and have run only
-plain queries: those whose elements are all of a class in `_HARMLESS`, or of a subclass of ``Select``.
+The session's transaction must be implicit and have no snapshot, and one of these rules must apply:
+
+- It has run only plain queries: those whose elements are all of a class in `_HARMLESS`, or of a subclass of
+  ``Select``.
+- It has also run SQL text that returned rows, its call in the thread pool has ended, and the database
+  confirms that the connection holds no write and no lock. Only PostgreSQL and SQLite can be asked.
 
 Importing this module installs the patches and the listeners.
 """
 
 import asyncio
 import threading
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import wraps
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -36,7 +40,11 @@ _HARMLESS = {
 }
 """The classes by module. Names import no dialect, and survive the removal of a private class."""
 _PURE_FUNCTIONS = {"avg", "coalesce", "count", "date", "date_trunc", "lower", "max", "min", "now", "sum"}
+_TEXT = expression.TextClause, expression.TextualSelect, expression.TString
 _TEXT_ATTRIBUTES = ("_hints", "_prefixes", "_statement_hints", "_suffixes")
+_LOCKS = """SELECT count(*) FROM pg_catalog.pg_locks
+    WHERE pid = pg_backend_pid() AND locktype <> 'virtualxid' AND mode <> 'AccessShareLock'"""
+"""Counts PostgreSQL's locks beyond those that any read takes. A write or a row lock takes one too."""
 
 
 class Users:
@@ -68,8 +76,8 @@ class Users:
 
 
 users: WeakKeyDictionary[Session, Users] = WeakKeyDictionary()
-_readers: WeakSet[SessionTransaction] = WeakSet()
-"""The implicit transactions of attempts' sessions that have run nothing but plain queries."""
+_readers: WeakKeyDictionary[SessionTransaction, bool] = WeakKeyDictionary()
+"""The implicit transactions that have run only plain queries (True), or SQL text too (False)."""
 _is_plain: WeakKeyDictionary[Compiled, bool] = WeakKeyDictionary()
 
 
@@ -81,14 +89,27 @@ def release_after_call(session: Session) -> None:
 
 def _release_if_scarce(reader: SessionTransaction) -> None:
     """The session keeps its transaction, objects and unflushed changes, and connects again on demand."""
+    is_plain = _readers.get(reader)
     held = reader._connections  # each public way to release them also ends the transaction, and runs hooks
     for connection, _, _, is_own in set(held.values()):
         pool = connection.engine.pool
         is_scarce = isinstance(pool, QueuePool) and pool.checkedout() + 1 >= pool.size()
         with suppress(Exception):  # the connection may be gone
-            if is_scarce and is_own and not connection.dialect.is_async and not _has_snapshot(connection):
+            if not is_scarce or not is_own or connection.dialect.is_async or _has_snapshot(connection):
+                continue
+            if is_plain or _holds_nothing(connection):
                 del held[connection], held[connection.engine]
                 connection.close()
+    if not held:
+        _readers[reader] = True
+
+
+def _holds_nothing(connection: Connection) -> bool:
+    if connection.dialect.name != "postgresql":
+        return connection.dialect.name == "sqlite" and is_autocommit(connection)
+    # An error must not abort the application's transaction.
+    with nullcontext() if is_autocommit(connection) else connection.begin_nested():
+        return not connection.exec_driver_sql(_LOCKS).scalar()
 
 
 def _has_snapshot(connection: Connection) -> bool:
@@ -120,12 +141,12 @@ def _is_harmless(part: Any) -> bool:
 @event.listens_for(Session, "after_transaction_create")
 def _note_transaction(session: Session, transaction: SessionTransaction) -> None:
     if transaction.origin is SessionTransactionOrigin.AUTOBEGIN and session in users:
-        _readers.add(transaction)
+        _readers[transaction] = True
 
 
 @event.listens_for(Session, "after_transaction_end")
 def _forget_transaction(_session: Session, transaction: SessionTransaction) -> None:
-    _readers.discard(transaction)
+    _readers.pop(transaction, None)
 
 
 @event.listens_for(Engine, "before_cursor_execute")
@@ -135,9 +156,19 @@ def _note_statement(
     if (begun := transaction_of(connection)) is None or begun.session not in users:
         return
     users[begun.session].add_caller()  # it may have been given the session, or one of its rows
-    compiled = context and not context.execution_options.get("stream_results") and context.compiled
-    if begun in _readers and not (compiled and _is_plain_query(compiled)):
-        _readers.discard(begun)
+    if begun not in _readers:
+        return
+    if not (compiled := context and context.compiled) or isinstance(compiled.statement, _TEXT):
+        _readers[begun] = False
+    elif not _is_plain_query(compiled):
+        _readers.pop(begun, None)
+
+
+@event.listens_for(Engine, "after_cursor_execute")
+def _note_result(connection: Connection, cursor: Any, _sql: Any, _values: Any, context: Any, _: bool) -> None:
+    is_streamed = context and context.execution_options.get("stream_results")
+    if (begun := transaction_of(connection)) and (is_streamed or not cursor.description):
+        _readers.pop(begun, None)
 
 
 def _patch_connections() -> None:
@@ -150,7 +181,7 @@ def _patch_connections() -> None:
         if caller := current_branch():
             for reader in _readers.copy():
                 with (its_users := users[reader.session]).lock:
-                    if its_users.are_suspended(caller):
+                    if _readers.get(reader) and its_users.are_suspended(caller):
                         _release_if_scarce(reader)
         return connect(engine)
 
@@ -158,7 +189,7 @@ def _patch_connections() -> None:
     def connection(session: Session, *args: Any, **kwargs: Any) -> Connection:
         handed_out = hand_out(session, *args, **kwargs)
         if begun := session.get_transaction():
-            _readers.discard(begun)
+            _readers.pop(begun, None)
         return handed_out
 
     Engine.raw_connection, Session.connection = raw_connection, connection  # type: ignore[method-assign,assignment]

@@ -49,6 +49,8 @@ def rows(shop):
 def url_of(shop, driver):
     if shop.kind == "sqlite":
         return f"sqlite+{driver}:///{shop.folder}/shop.db"
+    if shop.kind == "mysql":
+        return f"mysql+{driver}://root@/shop?unix_socket={shop.folder}/socket&ssl_disabled=true"
     return f"postgresql+{driver}://shop@/postgres?host={shop.folder}"
 
 

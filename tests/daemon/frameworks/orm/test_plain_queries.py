@@ -1,5 +1,6 @@
 """Ordinary reads let a waiting session return its connection, and nothing else does."""
 
+import asyncio
 from importlib import import_module
 
 import pytest
@@ -82,10 +83,13 @@ def is_released(db):
     def is_released(read, session_class=orm.Session):
         scoped, in_use = orm.scoped_session(orm.sessionmaker(engine, class_=session_class)), []
 
+        async def connects():
+            with engine.connect():
+                in_use.append(engine.pool.checkedout() - 1)
+
         async def reads(task):
             scoped.execute(read).unique(id).all() if isinstance(read, sa.ClauseElement) else read(scoped())
-            scarce_connections.release_after_call(scoped())
-            in_use.append(engine.pool.checkedout())
+            await asyncio.create_task(connects())
             scoped.rollback()
 
         assert not getattr(run(reads), "error", "")
