@@ -14,6 +14,7 @@ TOKEN = "planted-token"
 UPLOAD = f"""
 import logging
 import botocore.session
+import chronosd
 
 def call(task):
     s3 = botocore.session.get_session().create_client(
@@ -26,7 +27,7 @@ def call(task):
 FILTERING_HANDLER = """
 file = logging.FileHandler("shop.log")
 file.setLevel("INFO")
-logging.root.addHandler(file)
+logging.root.handlers = [file, chronosd.TaskLogHandler()]
 logging.root.setLevel("DEBUG")
 """
 LOGURU = """
@@ -38,6 +39,7 @@ class InterceptHandler(logging.Handler):
 
 logger.remove()
 logger.add("shop.log", level="INFO")
+logger.add(chronosd.TaskLogHandler())
 logging.basicConfig(handlers=[InterceptHandler()], level=0)
 """
 OFFLINE = {
@@ -83,9 +85,8 @@ def fail(daemon, client):
 @pytest.mark.parametrize("setup", [FILTERING_HANDLER, LOGURU], ids=["handler", "loguru"])
 def test_botocores_debug_lines_are_left_to_the_applications_handler(fail, setup):
     logs, stored = fail(UPLOAD + setup)
-    assert "uploading" in logs
-    assert ("uploading" in stored) == (setup == FILTERING_HANDLER)  # what loguru writes is not collected
     for text in (logs, stored):
+        assert "uploading" in text
         assert "403" in text
         assert TOKEN not in text
 

@@ -31,7 +31,7 @@ SETUPS = {  # whether lines are stored, and the secrets that the setup's log sho
     "queue": (False, ""),
     "django": (True, ""),
     "processor_formatter": (True, "dropped copied"),
-    "renderer": (True, ""),
+    "renderer": (False, ""),
 }
 
 

@@ -56,6 +56,8 @@ TESTED_ELSEWHERE = {
     "tutorial",
     "workflows",
 }
+LOGGING_RECIPES = ("from masks import", "dictConfig")
+"""These examples replace a process's logging set-up, so ``handlers/test_log_masks.py`` runs them."""
 KINDS = {"email:welcome": "handlers:welcome", "report:build": "handlers:build"}
 
 
@@ -135,6 +137,8 @@ def run_page(page: str, client: Any, address: str = SERVER) -> dict[str, Any]:
     names["__name__"] = "app.tasks"
     with connect(client or RecordingClient()):
         for source in blocks(page, "python"):
+            if page == "runtime" and any(word in source for word in LOGGING_RECIPES):
+                continue
             source = source.replace(
                 'from_config("chronos.yaml")', f'from_config("chronos.yaml", timeout={LONG_S})'
             )

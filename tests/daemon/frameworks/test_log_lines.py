@@ -18,6 +18,7 @@ HANDLERS = """
 
     options = {"integrations": [LoggingIntegration(event_level=40)], "auto_enabling_integrations": False}
     sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Transport, **options)
+    logging.basicConfig()  # as the manual says, or Flask adds its own handler
     flask.Flask("store").app_context().push()
 
     def talk(task):

@@ -15,7 +15,7 @@ from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
     import asyncio, logging, logging.config, time
-    from chronosd import RetryIn, current_task, handler
+    from chronosd import RetryIn, TaskLogHandler, current_task, handler
 
     log = logging.getLogger("shop")
     arrived = []
@@ -67,8 +67,7 @@ HANDLERS = """
         alone = logging.getLogger("alone")
         alone.propagate = False
         alone.setLevel("DEBUG")
-        alone.handlers = [logging.StreamHandler()]
-        alone.handlers[0].setLevel("INFO")
+        alone.handlers = [TaskLogHandler()]
         alone.handlers[0].addFilter(redact)
         alone.debug("below the handler's level")
         alone.info("card 4242")
@@ -76,8 +75,7 @@ HANDLERS = """
             {}["key"]
         except KeyError:
             alone.exception("\\x1b[31mred\\x1b[0m\\nlookup")
-        logging.root.addHandler(file := logging.FileHandler("shop.log"))  # after the daemon's handler
-        file.format = lambda record: record.getMessage().replace("4242", "####")
+        logging.root.addHandler(file := logging.FileHandler("shop.log"))
         log.info("card 4242")
         logging.root.removeHandler(file)
         raise ValueError
@@ -126,12 +124,14 @@ HANDLERS = """
 
     @handler("reconfigured")
     def reconfigured():
-        handlers = {"own": {"class": "logging.StreamHandler"}}
-        root = {"handlers": ["own"], "level": "INFO"}
+        handlers = {"own": {"class": "logging.StreamHandler"}, "task": {"class": "chronosd.TaskLogHandler"}}
+        root = {"handlers": ["own", "task"], "level": "INFO"}
         logging.config.dictConfig({"version": 1, "handlers": handlers, "root": root})
         logging.getLogger("new").info("still kept")
         import structlog
         structlog.configure(processors=[structlog.processors.JSONRenderer()])
+        structlog.get_logger().info("printed")
+        structlog.configure(logger_factory=structlog.stdlib.LoggerFactory())
         structlog.get_logger().info("own processors", order=7)
         raise ValueError
 """
@@ -195,7 +195,6 @@ def test_lines_are_kept_as_they_were_logged_but_without_secrets(shop):
         "lookup\nKeyError: 'key'",
         "card ****",
         "red\nlookup\nKeyError: 'key'",
-        "card ####",
     ]
     first = task.log.lines[0]
     assert (first.level, first.logger, task.log.attempt, task.log.omitted) == ("info", "shop", 1, 0)
@@ -257,7 +256,7 @@ def test_a_thread_that_is_killed_for_its_timeout_leaves_its_lines(daemon, client
     assert texts(shop.ended(task_id)) == ["waiting"]
 
 
-def test_lines_are_kept_under_any_configuration_until_a_reload_turns_that_off(daemon, client):
+def test_a_task_log_handler_keeps_lines_until_a_reload_turns_that_off(daemon, client):
     one, shop = daemon(handlers=HANDLERS, config=CONFIG).start(), Shop(client)
     task = shop.run("reconfigured")
     assert task.message.last_err == "ValueError"

@@ -66,12 +66,13 @@ def project(daemon):
         pytest.param(LOGGING + "if not root.handlers: root.addHandler(masking)", id="root"),
     ],
 )
-def test_the_token_is_masked_in_the_log_and_in_redis(project, client, inspector, queue, set_up):
+def test_the_token_is_masked_in_the_log_and_not_stored(project, client, inspector, queue, set_up):
     one = project(set_up).start()
     task = client.enqueue("pay", {}, max_retry=0)
     wait_until(lambda: queue.size(State.ARCHIVED))
-    for text in (one.log_text() + take_own_log(one), repr(inspector.show_task("default", task.id))):
-        assert ("token ***" in text, "s3cret" in text) == (True, False)
+    text = one.log_text() + take_own_log(one)
+    assert ("token ***" in text, "s3cret" in text) == (True, False)
+    assert inspector.show_task("default", task.id).log is None
 
 
 def test_the_manual_s_processor_adds_the_task_s_id_only_in_a_task(project, client):

@@ -2,7 +2,10 @@
 
 import json
 import logging
+import re
 import textwrap
+from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -10,11 +13,12 @@ import pytest
 from chronosd import log
 from chronosd.broker.tasks.task_log import read_log
 from chronosd.task import running_task
-from chronosd.worker.execution.attempt_log import stored_log, watch_logging
+from chronosd.worker.execution.attempt_log import add_line, stored_log
 from tests.support.rigs.log_lines import lines
 
 PRELUDE = """
 import logging, logging.handlers, queue, time
+from chronosd import TaskLogHandler
 
 root, bank, formatted = logging.getLogger(), logging.getLogger("bank"), []
 
@@ -27,15 +31,8 @@ def mask_filter(record):
     record.msg = record.msg.replace("4242", "****")
     return True
 
-def tag(record):
-    return True
-
 def library(code):
     exec(compile(code, "/venv/site-packages/library.py", "exec"), globals())
-
-def mask_if_no_stream():
-    if not any(isinstance(handler, logging.StreamHandler) for handler in root.handlers):
-        root.addHandler(file(Mask()))
 
 class Sender(logging.Handler):
     def emit(self, record):
@@ -50,7 +47,6 @@ def sender(formatter=None, level=0, handler=None):
     handler.setLevel(level)
     return handler
 """
-WITHHELD = "(not stored, because your Sender might mask this line)"
 
 
 @pytest.fixture
@@ -60,11 +56,11 @@ def run(tmp_path):
 
     def run(*program):
         attempt = SimpleNamespace(attempt=1, log_lines=None, log_count=0)
-        task = SimpleNamespace(id="t1", kind="pay", queue="q", attempt=1, trace="", _log_owner=attempt)
+        task = SimpleNamespace(id="t1", kind="pay", queue="q", attempt=1, trace="")
+        task._store_line = partial(add_line, attempt)
         with (tmp_path / "log").open("w") as daemons, (tmp_path / "own").open("w") as own:
             names, pytests, root.handlers = {"own": own, "__name__": "shop"}, root.handlers, []
             log.configure("info", "json", fd=daemons.fileno())
-            watch_logging()
             token = running_task.set(task)
             try:
                 exec(compile("\n".join([PRELUDE, *map(textwrap.dedent, program)]), "shop.py", "exec"), names)
@@ -72,6 +68,7 @@ def run(tmp_path):
                 running_task.reset(token)
                 root.handlers, bank.handlers = pytests, []
                 bank.setLevel(logging.NOTSET)
+                bank.propagate = True
                 log.configure("info", "json")
                 logging.captureWarnings(False)
         stored, shown = stored_log(attempt), lines(tmp_path / "log")
@@ -101,7 +98,7 @@ def run(tmp_path):
 )
 def test_a_handler_claims_the_records_that_it_masks(run, set_up):
     found = run(set_up, "bank.info('card 4242')")
-    assert (found.shown, found.own, found.stored) == ([], ["card ****"], ["card ****"])
+    assert (found.shown, found.own, found.stored) == ([], ["card ****"], [])
 
 
 @pytest.mark.parametrize(
@@ -109,32 +106,21 @@ def test_a_handler_claims_the_records_that_it_masks(run, set_up):
     [
         "for handler in root.handlers: handler.addFilter(mask_filter)",
         "for handler in root.handlers: handler.setFormatter(Mask())",
-        "for handler in root.handlers[:]: handler.addFilter(mask_filter)",
-        "for handler in root.handlers.copy(): handler.addFilter(mask_filter)",
-        "for handler in reversed(root.handlers): handler.addFilter(mask_filter)",
-        "for handler in bank.handlers + root.handlers: handler.addFilter(mask_filter)",
-        "for handler in root.handlers + bank.handlers: handler.addFilter(mask_filter)",
-        "root.handlers[0].addFilter(mask_filter)",
-        "for handler in root.handlers: handler.addFilter(mask_filter)\nlogging.debug('calls basicConfig')",
-        "for handler in root.handlers: handler.setFormatter(Mask())\nlogging.basicConfig()",
+        "root.handlers[0].formatter.format = Mask().format",
         "root.addHandler(sender(level='CRITICAL'))\nfor one in root.handlers: one.setFormatter(Mask())",
-        "if not root.hasHandlers(): logging.basicConfig(level='INFO'); root.handlers[0].setFormatter(Mask())",
         """
-        logging.basicConfig()
         for handler in root.handlers:
             if isinstance(handler, logging.StreamHandler):
                 handler.addFilter(mask_filter)
         """,
     ],
 )
-def test_a_mask_on_the_root_loggers_handlers_covers_the_daemons_log(run, set_up):
-    found = run(set_up, "bank.info('card 4242')")
-    assert (found.shown, found.lines[0]["task_id"]) == (["card ****"], "t1")
-    assert found.stored == [WITHHELD if "CRITICAL" in set_up else "card ****"]
+def test_a_mask_on_the_handler_of_basic_config_covers_the_daemons_log(run, set_up):
+    found = run("logging.basicConfig()", set_up, "bank.info('card 4242')")
+    assert (found.shown, found.stored, found.lines[0]["task_id"]) == (["card ****"], ["card ****"], "t1")
 
 
-@pytest.mark.parametrize("first", ["", "logging.basicConfig()"])
-def test_a_mask_may_wrap_the_formatter_that_it_finds(run, first):
+def test_a_mask_may_wrap_the_formatter_that_it_finds(run):
     program = """
         class Wrapper:
             def __init__(self, inner):
@@ -142,11 +128,41 @@ def test_a_mask_may_wrap_the_formatter_that_it_finds(run, first):
             def format(self, record):
                 return self.inner.format(record).replace("4242", "****")
 
+        logging.basicConfig()
         for handler in root.handlers:
             handler.setFormatter(Wrapper(handler.formatter))
         bank.info("card 4242")
     """
-    assert run(first, program).shown == ["INFO:bank:card ****" if first else "card ****"]
+    assert run(program).shown == ["INFO:bank:card ****"]
+
+
+def test_the_format_of_basic_config_applies_but_its_level_is_bounded(run):
+    found = run("""
+        logging.basicConfig(level="DEBUG", format="{asctime} {name}: {message}", datefmt="now", style="{")
+        bank.debug("key")
+        bank.info("paid")
+    """)
+    assert found.shown == found.stored == ["now bank: paid"]
+
+
+@pytest.mark.parametrize(
+    ("set_up", "shown"), [("", ["declined"]), ("bank.addHandler(logging.NullHandler())", [])]
+)
+def test_a_logger_that_does_not_propagate_is_as_silent_as_in_a_plain_script(run, set_up, shown):
+    found = run(set_up, "bank.propagate = False; bank.info('card 4242'); bank.warning('declined')")
+    assert found.shown == found.stored == shown
+
+
+@pytest.mark.parametrize("logger", ["root", "bank"])
+def test_a_pager_claims_only_the_records_that_it_takes(run, logger):
+    found = run(f"{logger}.addHandler(sender(level='ERROR'))", "bank.info('paid'); bank.error('failed')")
+    assert (found.shown, found.stored, found.own) == (["paid"], ["paid"], ["failed"])
+
+
+def test_a_record_that_another_logger_has_created_is_claimed_where_it_is_handled(run):
+    record = "logging.makeLogRecord(dict(name='remote', msg='card 4242', levelno=30))"
+    found = run("bank.addHandler(file(Mask()))", f"bank.handle({record})")
+    assert (found.shown, found.stored, found.own) == ([], [], ["card ****"])
 
 
 def test_the_level_of_basic_config_hides_lines(run):
@@ -172,10 +188,10 @@ def test_the_level_of_basic_config_hides_lines(run):
         "root.addHandler(pager := sender(level='CRITICAL')); pager.addFilter(mask_filter)",
         "root.addHandler(gone := file()); root.removeHandler(gone)",
         "logging.debug('calls basicConfig')",
-        "logging.basicConfig(level='DEBUG', format='%(message)s', filename=None, filemode='w')",
-        "logging.basicConfig(); root.addHandler(file())",
-        "root.addHandler(sender(level='ERROR'))",
-        "bank.addHandler(sender(level='ERROR'))",
+        "logging.basicConfig(level='DEBUG', filename=None, filemode='w')",
+        "bank.addHandler(sender(level='CRITICAL'))",
+        "if not root.handlers: logging.basicConfig()",
+        "library('bank.hasHandlers()')",
     ],
 )
 def test_the_daemons_log_shows_unclaimed_records_with_their_fields(run, set_up):
@@ -206,7 +222,6 @@ def test_a_formatter_class_that_only_sets_utc_takes_nothing_from_a_line(run):
     """
     found = run(set_up, FAILURE)
     assert (found.lines[0]["order"], found.lines[0]["exception"][-8:]) == (7, "declined")
-    assert found.stored == ["failed order=7\nValueError: declined"]
 
 
 def test_the_formatter_of_a_pager_runs_once_and_only_for_its_records(run):
@@ -229,80 +244,42 @@ def test_the_renderer_of_a_pager_leaks_no_local_variable(run):
 
 
 @pytest.mark.parametrize(
-    ("set_up", "stored"),
+    "set_up",
     [
-        ("logging.basicConfig(); root.addHandler(file(Mask()))", "card ****"),
-        ("logging.basicConfig(); bank.addHandler(file(Mask()))", "card ****"),
-        ("logging.basicConfig(stream=own); bank.addHandler(file(Mask()))", "card ****"),
-        ("logging.basicConfig(); bank.addHandler(sender(Mask()))", WITHHELD),
-        ("logging.basicConfig(); root.addHandler(one := sender()); one.addFilter(mask_filter)", WITHHELD),
-        ("root.addHandler(sender(Mask(), 'ERROR'))", WITHHELD),
-        ("logging.basicConfig(stream=own); bank.addHandler(sender(Mask()))", WITHHELD),
-        (
-            "root.handlers[0].addFilter(mask_filter); logging.basicConfig(stream=own)",
-            WITHHELD.replace("Sender", "DaemonLog"),
-        ),
-        (
-            """
-            logging.basicConfig()
-            root.addHandler(queued := logging.handlers.QueueHandler(queue.Queue()))
-            queued.listener = logging.handlers.QueueListener(queued.queue, file(Mask()))
-            """,
-            WITHHELD.replace("Sender", "QueueHandler"),
-        ),
+        "root.addHandler(file())",
+        "root.addHandler(file(Mask()))",
+        "bank.addHandler(sender(Mask()))",
+        "bank.addHandler(file(level='WARNING'))",
+        "root.addHandler(logging.handlers.QueueHandler(queue.Queue()))",
     ],
 )
-def test_a_line_that_has_bypassed_a_mask_is_not_stored(run, set_up, stored):
-    assert run(set_up, "bank.info('card 4242')").stored == [stored]
+def test_a_line_of_the_daemons_log_is_not_stored_if_it_reaches_another_handler(run, set_up):
+    found = run("logging.basicConfig()", set_up, "bank.info('card 4242')")
+    assert (found.shown, found.stored) == (["card 4242"], [])
 
 
 @pytest.mark.parametrize(
-    "set_up",
-    [
-        "if root.handlers: root.handlers[0].addFilter(mask_filter)",
-        "if len(root.handlers) > 0: root.handlers[0].addFilter(mask_filter)\nelse: root.addHandler(file())",
-        "logging.basicConfig(); bank.hasHandlers() or bank.addHandler(file(Mask()))",
-        "logging.basicConfig(stream=own); root.hasHandlers() or root.addHandler(file(Mask()))",
-        "logging.debug('calls basicConfig'); logging.basicConfig(handlers=[file(Mask())])",
-        "logging.basicConfig(); any(isinstance(one, logging.StreamHandler) for one in root.handlers)",
-        "logging.basicConfig(); root.handlers[0].addFilter(lambda record: True); bank.hasHandlers()",
-        "root.handlers[0].addFilter(tag)\nif root.handlers: root.handlers[0].addFilter(mask_filter)",
-        "if root.handlers: root.handlers[0].addFilter(mask_filter)\nroot.handlers[0].addFilter(tag)",
-        "logging.basicConfig(); root.handlers[0].addFilter(tag); mask_if_no_stream()",
-        "logging.basicConfig(); mask_if_no_stream(); root.handlers[0].addFilter(tag)",
-        "logging.basicConfig(); mask_if_no_stream(); [h.addFilter(tag) for h in root.handlers]",
-        "eval(compile('root.hasHandlers()', '/venv/site-packages/library.py', 'eval'))",
-        "library('if bank.hasHandlers(): bank.addFilter(mask_filter)')",
-        "api = bank.getChild('api'); library('if api.hasHandlers(): bank.addFilter(mask_filter)')",
-        "root.handlers[0].addFilter(mask_filter); library('bank.hasHandlers() or bank.addHandler(file())')",
-        "library('bank.hasHandlers() or bank.addHandler(file(Mask()))'); bank = bank.getChild('api')",
-    ],
+    ("set_up", "shown"),
+    [("", ["card 4242"]), ("logging.basicConfig()", ["card 4242"]), ("root.addHandler(file(Mask()))", [])],
 )
-def test_a_line_is_logged_but_not_stored_if_a_test_may_have_skipped_its_mask(run, set_up):
-    found = run(set_up, "bank.info('card 4242')")
-    (stored,) = found.stored
-    assert stored.startswith("(not stored, because the conditional logging set-up at ")
-    assert len(found.shown + found.own) == 1
+def test_a_task_log_handler_alone_supplies_the_stored_line_and_claims_nothing(run, set_up, shown):
+    found = run(set_up, "root.addHandler(sender(Mask(), 'INFO', TaskLogHandler())); bank.info('card 4242')")
+    assert (found.shown, found.stored) == (shown, ["card ****"])
 
 
-@pytest.mark.parametrize(
-    "set_up",
-    [
-        "root.hasHandlers() or logging.basicConfig()",
-        "logging.basicConfig(stream=own); root.handlers or logging.basicConfig(); logging.basicConfig()",
-        "logging.basicConfig(); [root.removeHandler(one) for one in root.handlers]; root.addHandler(file())",
-        "logging.basicConfig(stream=own, level='DEBUG')",
-        "library('logging.getLogger(\"ban\").hasHandlers()')",
-        "logging.basicConfig(); library('bank.hasHandlers() or bank.addHandler(file())')",
-    ],
-)
-def test_other_set_ups_store_their_lines_from_the_configured_level_up(run, set_up):
-    (stored,) = run(set_up, "bank.debug('key'); bank.info('paid')").stored
-    assert stored.endswith("paid")
+def test_the_formatter_of_an_applications_handler_finds_the_caller(run):
+    found = run("""
+        from structlog import processors, stdlib, wrap_logger
+        callsite = processors.CallsiteParameterAdder([processors.CallsiteParameter.MODULE])
+        root.addHandler(file(stdlib.ProcessorFormatter(processors=[callsite, lambda *all: all[2]["module"]])))
+        wrap_logger(bank, [stdlib.ProcessorFormatter.wrap_for_formatter]).error("paid")
+    """)
+    assert found.own == ["shop"]
 
 
 def test_a_listener_that_takes_over_the_root_loggers_handlers_writes_to_the_daemons_log(run):
     found = run("""
+        logging.basicConfig()
         listener = logging.handlers.QueueListener(queue.Queue(), *root.handlers)
         root.handlers = [logging.handlers.QueueHandler(listener.queue)]
         with listener:
@@ -312,8 +289,9 @@ def test_a_listener_that_takes_over_the_root_loggers_handlers_writes_to_the_daem
 
 
 def test_a_formatter_that_raises_fails_no_task(run, capsys):
-    found = run("for handler in root.handlers: handler.setFormatter(Mask('%(absent)s'))", "bank.info('4242')")
-    assert (found.shown, "Logging error" in capsys.readouterr().err) == ([], True)
+    set_up = "logging.basicConfig(); root.addHandler(TaskLogHandler())"
+    found = run(set_up, "for one in root.handlers: one.setFormatter(Mask('%(absent)s'))", "bank.info('4242')")
+    assert (found.shown, found.stored, capsys.readouterr().err.count("Logging error")) == ([], [], 2)
 
 
 def test_a_shortened_line_keeps_its_short_lists_and_dicts(run):
@@ -323,7 +301,6 @@ def test_a_shortened_line_keeps_its_short_lists_and_dicts(run):
     assert type(line["rows"]) is str
 
 
-@pytest.mark.frameworks
 @pytest.mark.parametrize(("debug", "admins"), [(False, []), (True, ["a@example.com"])])
 def test_djangos_handlers_claim_nothing_that_they_drop(run, monkeypatch, debug, admins):
     monkeypatch.setattr("django.utils.log.settings", SimpleNamespace(DEBUG=debug, ADMINS=admins))
@@ -336,3 +313,10 @@ def test_djangos_handlers_claim_nothing_that_they_drop(run, monkeypatch, debug, 
     """
     found = run(set_up, "bank.info('started'); bank.error('failed')")
     assert found.shown == found.stored == ["started", "failed"]
+
+
+def test_no_file_of_the_package_reads_a_frame():
+    files = {path.name: path.read_text() for path in Path(log.__file__).parent.glob("*.py")}
+    names = r"\b(_getframe|currentframe|f_back|f_locals|f_globals|f_code|walk_stack)\b"
+    assert "claims.py" in files
+    assert [name for name, source in files.items() if re.search(names, source)] == []

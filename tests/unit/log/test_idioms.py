@@ -95,9 +95,7 @@ for level in (10, 20, 30, 40):
 """
 AS_IN_A_WORKER = """
 from chronosd import log
-from chronosd.worker.execution.attempt_log import watch_logging
 log.configure("info", "json")
-watch_logging()
 """
 # One interpreter forks for each idiom, because the imports cost more than all the rest.
 FORKING = """

@@ -1,27 +1,23 @@
-"""Which text the hooks in ``logging`` collect, and for which attempt."""
+"""Which text a `TaskLogHandler` collects, and for which attempt."""
 
 import json
 import logging
 from contextlib import contextmanager
-from logging.handlers import MemoryHandler
+from functools import partial
 from types import SimpleNamespace
 
 import loguru
 import pytest
-import structlog
 
+from chronosd import TaskLogHandler, testing
 from chronosd.broker.tasks.task_log import read_log
-from chronosd.log.bridge import line_hooks
 from chronosd.task import running_task
-from chronosd.worker.execution.attempt_log import stored_log, watch_logging
+from chronosd.worker.execution.attempt_log import add_line, stored_log
 
 
 @pytest.fixture
-def file(tmp_path):
-    watch_logging()
-    handler = logging.FileHandler(tmp_path / "shop.log", encoding="ascii")
-    yield handler
-    handler.close()
+def handler():
+    return TaskLogHandler()
 
 
 def logger_with(handler):
@@ -31,10 +27,10 @@ def logger_with(handler):
 
 
 @contextmanager
-def attempt(task_id="a"):
+def attempt():
     """Yields a list, which has the stored texts afterwards."""
     run, texts = SimpleNamespace(attempt=1, log_lines=None, log_count=0), []
-    token = running_task.set(SimpleNamespace(id=task_id, attempt=1, _log_owner=run))
+    token = running_task.set(SimpleNamespace(_store_line=partial(add_line, run)))
     try:
         yield texts
     finally:
@@ -43,64 +39,50 @@ def attempt(task_id="a"):
         texts += [line.text for line in read_log(stored).lines]
 
 
-def test_a_formatter_finds_the_caller_inside_and_outside_tasks(file, tmp_path):
-    formatter, processors = structlog.stdlib.ProcessorFormatter, structlog.processors
-    callsite = processors.CallsiteParameterAdder([processors.CallsiteParameter.MODULE])
-    file.setFormatter(formatter(processors=[callsite, lambda _, __, event: event["module"]]))
-    logger = structlog.wrap_logger(logger_with(file), [formatter.wrap_for_formatter])
-    logger.error("outside")
-    with attempt():
-        logger.error("inside")
-    assert (tmp_path / "shop.log").read_text().split() == ["test_attempt_log"] * 2
-
-
-def test_a_flush_does_not_collect_the_lines_of_others(file):
-    logger = logger_with(MemoryHandler(100, target=file))
+def test_a_line_belongs_to_the_attempt_that_logs_it(handler):
+    logger = logger_with(handler)
     logger.info("no task")
-    with attempt("a") as texts:
+    with attempt() as texts:
         logger.info("own")
-        with attempt("b"):
+        with attempt() as others:
             logger.info("another task")
-        logger.error("flushes")
-    assert texts == ["own", "flushes"]
+    assert (texts, others) == (["own"], ["another task"])
 
 
-def test_a_line_that_cannot_be_written_is_not_collected(file, monkeypatch):
-    monkeypatch.setattr(logging, "raiseExceptions", False)
+def test_nothing_is_formatted_outside_a_worker(handler):
+    formatted = []
+    handler.format = formatted.append
+    logger_with(handler).error("no task")
+    outcome = testing.run(lambda task: logger_with(handler).error("in a test"))
+    assert (type(outcome), formatted) == (testing.Succeeded, [])
+
+
+def test_debug_lines_need_a_lower_level(handler):
     with attempt() as texts:
-        logger_with(file).error("café")
-        logger_with(file).error("cafe")
-    assert texts == ["cafe"]
+        handler.handle(logging.makeLogRecord({"name": "shop", "msg": "key", "levelno": logging.DEBUG}))
+        logger_with(TaskLogHandler("DEBUG")).debug("detail")
+    assert texts == ["detail"]
 
 
-def test_a_stream_whose_write_was_replaced_may_redact(file):
-    write = file.stream.write
-    file.stream.write = lambda text: write(text.replace("4242", "****"))
-    with attempt() as texts:
-        logger_with(file).error("card 4242")
-    assert texts == []
-
-
-def test_an_object_as_the_event_has_the_text_of_the_daemon_s_log(file):
+def test_an_object_as_the_event_has_the_text_of_the_daemon_s_log():
     card = type("Card", (), {"__str__": lambda _: "4242", "__repr__": lambda _: "Card(****)"})()
     with attempt() as texts:
-        for hook in line_hooks:
-            hook("info", {"event": card}, None)
+        running_task.get()._store_line("info", {"event": card}, None)
     assert texts == ["Card(****)"]
 
 
-def test_frames_are_removed_from_json_and_from_the_lines_of_loguru(file):
+def test_frames_are_removed_from_json_and_from_the_lines_of_loguru(handler):
     as_json = logging.Formatter()
     as_json.format = lambda record: json.dumps([record.msg, as_json.formatException(record.exc_info)])
-    sink = loguru.logger.add(file, format="{message}")
+    sink = loguru.logger.add(handler, format="{message}")
     with attempt() as texts:
         try:
             json.loads("")
         except ValueError as error:
             error.__context__ = None
             loguru.logger.exception("failed")
-            file.setFormatter(as_json)
-            logger_with(file).exception("failed")
+            handler.setFormatter(as_json)
+            logger_with(handler).exception("failed")
         finally:
             loguru.logger.remove(sink)
     last = "json.decoder.JSONDecodeError: Expecting value: line 1 column 1 (char 0)"
