@@ -46,19 +46,29 @@ def task_log():
     return chronosd.TaskLogHandler()
 """
 PROGRAM = f"""
+import logging.config, structlog
 def run(name, set_up):
     names = dict(__name__="shop")
     exec({PRELUDE!r} + set_up, names)
     names["write"]("card " + "4242" * 4 + " in <" + name + ">")
     names["finish"]()
 
+# A new worker for each set-up would cost more than all the rest, so each task undoes its set-up.
 def pay(task):
+    methods = logging.Formatter.format, logging.Formatter.formatMessage
+    factory, structlogs = logging.getLogRecordFactory(), structlog.get_config()
     run(*task.args)
+    logging.Formatter.format, logging.Formatter.formatMessage = methods
+    logging.setLogRecordFactory(factory)
+    structlog.configure(**structlogs)
+    logging.lastResort.filters = []
+    for logger in map(logging.getLogger, ("", "bank", "shop")):
+        logger.handlers, logger.filters = [], []
     raise ValueError("declined")
 """
 # One interpreter forks for each set-up, because its start costs more than all the rest.
 PLAIN = """
-import json, logging.config, os, sys, program
+import json, os, sys, program
 for name, set_up in json.load(sys.stdin).items():
     if not os.fork():
         program.run(name, set_up)
@@ -161,14 +171,14 @@ def stored_texts(inspector, task):
 
 @pytest.fixture
 def compare(daemon, client, inspector, queue):
-    """Runs each set-up as a plain script and in a new worker, and checks that both show the same card.
+    """Runs each set-up as a plain script and in a worker, and checks that both show the same card.
 
     Returns the forms of the card that the plain scripts show, and those that the attempts store.
     """
 
     def compare(set_ups):
         set_ups = {name: textwrap.dedent(set_up) for name, set_up in set_ups.items()}
-        one = daemon(config={"handlers": {"pay": "program:pay"}, "recycle": {"max_tasks": 1}}, concurrency=1)
+        one = daemon(config={"handlers": {"pay": "program:pay"}}, concurrency=1)
         (one.directory / "program.py").write_text(PROGRAM)
         (one.directory / "masks.py").write_text(recipe("runtime", "python", "# masks.py"))
         options = {"cwd": one.directory, "text": True, "stderr": subprocess.STDOUT, "timeout": LONG_S}
