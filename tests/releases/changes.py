@@ -13,6 +13,13 @@ class Change(NamedTuple):
 
 
 CHANGES = (
+    Change("have a logging handler, configure structlog, or run an in-process `Worker`"),
+    Change("log with Flask's `app.logger`"),
+    Change("put a mask on `root.handlers` without adding a handler"),
+    Change("have a handler for ERROR or higher, such as a pager, and no other"),
+    Change("call `basicConfig` with a `format`"),
+    Change("keep a scoped session's `Session()`, and leave its changes for a later task to commit"),
+    Change("rely on `set_config` or `pg_notify` in SQL text across `to_thread` calls"),
     Change("list `option-ignored` in `alerts.ignore`"),
     Change("rerun a task so that it calls a step whose error the handler has collected"),
 )
