@@ -5,7 +5,7 @@ import json
 import pytest
 
 from chronosd import Chain, InvalidTask, handler, headers
-from chronosd.client.outbox import draft_outbox_task
+from chronosd.client.outbox.encoding import draft_outbox_task
 from chronosd.testing import RecordingClient, Succeeded, run
 
 

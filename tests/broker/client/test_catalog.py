@@ -34,7 +34,7 @@ from chronosd.broker.admin.kinds import (
 from chronosd.broker.message import decode
 from chronosd.client import catalog
 from chronosd.client.catalog import describe
-from chronosd.client.outbox import draft_of_row
+from chronosd.client.outbox.encoding import draft_of_row
 from chronosd.contrib.outbox import Outbox
 from chronosd.handlers.kind import declarations
 from chronosd.testing import RecordingClient

@@ -22,7 +22,8 @@ from chronosd import (
 )
 from chronosd.broker.tasks import finish
 from chronosd.cli.main import main
-from chronosd.client.outbox import OutboxRow, draft_of_row
+from chronosd.client.outbox import OutboxRow
+from chronosd.client.outbox.encoding import draft_of_row
 from chronosd.client.outbox.relay import Relay
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox

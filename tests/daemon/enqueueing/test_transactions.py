@@ -14,7 +14,7 @@ from chronosd import Client, Inspector, connect, handler, headers
 from chronosd.broker.commands import send
 from chronosd.broker.key_limits import KeyLimit, KeyLimits
 from chronosd.broker.tasks.index import store_key_limits
-from chronosd.client import outbox
+from chronosd.client.outbox import sending
 from chronosd.client.outbox.relay import Relay
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
@@ -193,7 +193,7 @@ def test_a_task_with_a_key_keeps_later_commits_from_waiting_for_a_failed_server(
     away = Client(f"unix://{shop.folder}/absent", namespace=namespace, timeout=0.05)
     with away, connect(away), engine.begin() as connection:
         task = ship.using(transaction=connection, key="account").enqueue("a")
-    assert away.core.drafter in outbox._backoff_until
+    assert away.core.drafter in sending._backoff_until
     assert rows(shop) == [task.id]
 
 

@@ -165,7 +165,7 @@ from django.db import transaction
 from chronosd import Client
 from chronosd.client.outbox.relay import Relay
 from chronosd.contrib.django import enqueue_on_commit
-from chronosd.contrib.django.outbox import databases
+from chronosd.contrib.django.transactions.outbox_databases import databases
 
 call_command("migrate", verbosity=0)
 client = Client(sys.argv[2], namespace=sys.argv[3], timeout=20, declarations=False)

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from chronosd import Chain, Group, InvalidTask, State, TaskFailed
-from chronosd.client.outbox import draft_of_row
+from chronosd.client.outbox.encoding import draft_of_row
 from chronosd.client.outbox.table import DDL
 from chronosd.contrib.outbox import Outbox
 from tests.support.apps import limited_jobs as jobs

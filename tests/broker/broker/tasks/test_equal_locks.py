@@ -10,7 +10,7 @@ from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.enqueue import enqueue
 from chronosd.broker.tasks.finish import Archived, Completed, Retained, Retried
 from chronosd.client.catalog import describe
-from chronosd.client.outbox import draft_of_row, draft_outbox_task
+from chronosd.client.outbox.encoding import draft_of_row, draft_outbox_task
 from chronosd.handlers.kind import declarations
 from tests.support.apps.application import own_application  # noqa: F401 - a fixture
 

@@ -23,7 +23,7 @@ from django.test.utils import CaptureQueriesContext
 from chronosd.broker.commands import redis_command
 from chronosd.inspector import Cancellation
 from chronosd.client.outbox.relay import Relay
-from chronosd.contrib.django.outbox import databases
+from chronosd.contrib.django.transactions.outbox_databases import databases
 
 def redis(*words, through=client):
     return through.core.dispatcher.runner.run(redis_command(*words))
@@ -181,9 +181,9 @@ def test_the_relay_stores_a_workflow_as_its_own_process_would_have(program):
 @pytest.mark.parametrize("size", [2, 600])
 def test_a_workflow_that_has_ended_is_not_enqueued_again_from_its_row(program, size):
     program(f"""
-        from chronosd.contrib.django import sending
+        from chronosd.contrib.django.transactions import send_with_outbox
 
-        sending.delete_rows = lambda *args: None  # as if the process died after its send
+        send_with_outbox.delete_rows = lambda *args: None  # as if the process died after its send
         with atomic():
             started = [client.enqueue_chain(chain("a")), client.enqueue_group(group(*range({size})))]
         assert (inspector.queue_stats("default").pending, rows()) == ({size} + 1, 2)
@@ -299,7 +299,8 @@ def test_a_sync_view_under_asgi_may_search_the_outbox_from_its_own_event_loop(pr
 @on_both
 def test_another_process_sees_and_withdraws_what_waits_for_the_relay(program):
     program("""
-        from chronosd.contrib.django import enqueue_on_commit, outbox
+        from chronosd.contrib.django import enqueue_on_commit
+        from chronosd.contrib.django.transactions import outbox_databases
 
         aclient = default_async_client()
         ended = ship.using(task_id="reminder").enqueue("ended")
@@ -310,7 +311,7 @@ def test_another_process_sees_and_withdraws_what_waits_for_the_relay(program):
             undeclared = enqueue_on_commit(down, "unknown", {"name": "undeclared"}).id
         with crashing():
             workflow = client.enqueue_group(group("a", "b"))
-        outbox._with_table.clear()  # this process has never enqueued
+        outbox_databases._with_table.clear()  # this process has never enqueued
         assert async_to_sync(aclient.status)("reminder").state is State.PENDING
         for any_id in (kept, "reminder", undeclared, workflow, workflow.members[1]):
             status = client.status(any_id)

@@ -8,13 +8,19 @@ from typing import NamedTuple
 from django.db import Error, connections, transaction
 
 from chronosd.client.client import Client
-from chronosd.client.outbox import OutboxTask, shorten_receipts_of
+from chronosd.client.outbox import OutboxTask
 from chronosd.client.outbox.order import send_earlier_rows
+from chronosd.client.outbox.sending import shorten_receipts_of
 from chronosd.client.reporting import reporting
-from chronosd.contrib.django.commits import hook, is_in_test_case
-from chronosd.contrib.django.outbox import warn_if_overdue
-from chronosd.contrib.django.rows import delete_rows, insert_rows, table_of, without_waiting
-from chronosd.contrib.django.uncommitted import UncommittedTask
+from chronosd.contrib.django.transactions.commit_callbacks import hook, is_in_test_case
+from chronosd.contrib.django.transactions.outbox_databases import warn_if_overdue
+from chronosd.contrib.django.transactions.outbox_rows import (
+    delete_rows,
+    insert_rows,
+    table_of,
+    without_waiting,
+)
+from chronosd.contrib.django.transactions.uncommitted_tasks import UncommittedTask
 
 _log = logging.getLogger("chronosd.client")
 
@@ -98,4 +104,4 @@ class _Batch:
         except Error as error:
             _log.debug("a daemon will delete the outbox rows of the sent tasks: %s", error)
         else:
-            shorten_receipts_of(self.client.core, (task.draft for task in sent.values()))
+            shorten_receipts_of(self.client.core.dispatcher, (task.draft for task in sent.values()))

@@ -10,7 +10,7 @@ from django.db import transaction
 from django.db.utils import ConnectionHandler
 from django.test import TestCase
 
-from chronosd.contrib.django import commits
+from chronosd.contrib.django.transactions import commit_callbacks
 from tests.support.apps.django_settings import default_settings as default_settings
 
 pytestmark = pytest.mark.filterwarnings("ignore:Accessing the database during app initialization")
@@ -31,7 +31,7 @@ class Driver(sqlite3.Connection):
 def connection(monkeypatch, default_settings):
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:", "OPTIONS": {"factory": Driver}}
     connections = ConnectionHandler({"default": database})
-    for module in ("django.db.transaction", "django.test.testcases", commits.__name__):
+    for module in ("django.db.transaction", "django.test.testcases", commit_callbacks.__name__):
         monkeypatch.setattr(f"{module}.connections", connections)
     connections["default"].connect()
     yield connections["default"]
@@ -39,14 +39,14 @@ def connection(monkeypatch, default_settings):
 
 
 def register(callback):
-    """Registers a callback as one of chronosd's own, which `commits` recognizes by its module."""
+    """Registers a callback as one of chronosd's own, which `commit_callbacks` recognizes by its module."""
 
     def own():
-        with commits.raising_after_callbacks():
+        with commit_callbacks.raising_after_callbacks():
             callback()
 
-    own.__module__ = commits.__name__
-    commits.on_commit_first(own, "default", None)
+    own.__module__ = commit_callbacks.__name__
+    commit_callbacks.on_commit_first(own, "default", None)
 
 
 def test_callbacks_run_at_the_commit_in_their_order_and_before_the_applications(connection):
@@ -121,9 +121,12 @@ def test_the_error_of_a_callback_is_raised_after_the_later_callbacks(connection)
 
 def test_the_block_around_a_test_case_is_no_transaction_that_can_commit(connection):
     with transaction.atomic():
-        assert (commits.in_transaction(), commits.can_commit(connection)) == (["default"], True)
+        assert (commit_callbacks.in_transaction(), commit_callbacks.can_commit(connection)) == (
+            ["default"],
+            True,
+        )
     blocks = TestCase._enter_atomics()
     try:
-        assert (commits.in_transaction(), commits.can_commit(connection)) == ([], False)
+        assert (commit_callbacks.in_transaction(), commit_callbacks.can_commit(connection)) == ([], False)
     finally:
         TestCase._rollback_atomics(blocks)

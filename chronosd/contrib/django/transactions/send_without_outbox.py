@@ -10,12 +10,14 @@ from django.db import DEFAULT_DB_ALIAS
 from chronosd.client.client import Client
 from chronosd.client.delivery import accepted, batched
 from chronosd.client.draft import Draft, Given, new_id
-from chronosd.client.outbox import OutboxTask, keys_of, refusal, shorten_receipts_of
+from chronosd.client.outbox import OutboxTask
+from chronosd.client.outbox.encoding import keys_of
 from chronosd.client.outbox.order import may_be_ordered
+from chronosd.client.outbox.sending import refusal, shorten_receipts_of
 from chronosd.client.reporting import reporting
-from chronosd.contrib.django.commits import raising_after_callbacks
-from chronosd.contrib.django.rows import insert_rows
-from chronosd.contrib.django.uncommitted import UncommittedTask
+from chronosd.contrib.django.transactions.commit_callbacks import raising_after_callbacks
+from chronosd.contrib.django.transactions.outbox_rows import insert_rows
+from chronosd.contrib.django.transactions.uncommitted_tasks import UncommittedTask
 from chronosd.errors import BrokerError, InvalidTask
 from chronosd.wording import counted
 
@@ -87,7 +89,7 @@ def _settle(client: Client, tasks: list[JoinedTask]) -> None:
         if problem := refusal(task.draft):  # another producer was faster since the call
             _log.warning("task %s was not enqueued: %s", task.draft.new.id, problem)
     sent = [task.draft for task in tasks if task.draft.is_answered]
-    shorten_receipts_of(client.core, (draft for draft in sent if draft.receipt))
+    shorten_receipts_of(client.core.dispatcher, (draft for draft in sent if draft.receipt))
     if not (unsent := [task for task in tasks if not task.draft.is_answered]):
         return
     failed = next(task.draft for task in unsent if isinstance(task.draft.reply, BrokerError))

@@ -8,11 +8,12 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from chronosd.client.client import Client
 from chronosd.client.draft import NO_ARGS, TaskInfo
 from chronosd.client.options import EnqueueOptions
-from chronosd.client.outbox import draft_outbox_task, rejections
+from chronosd.client.outbox.conflicts import rejections
+from chronosd.client.outbox.encoding import draft_outbox_task
 from chronosd.client.outbox.table import TABLE
-from chronosd.contrib.django.commits import hook, in_transaction, is_broken
-from chronosd.contrib.django.outbox import is_relayed
-from chronosd.contrib.django.sending import write
+from chronosd.contrib.django.transactions.commit_callbacks import hook, in_transaction, is_broken
+from chronosd.contrib.django.transactions.outbox_databases import is_relayed
+from chronosd.contrib.django.transactions.send_with_outbox import write
 from chronosd.contrib.outbox import OutboxTask
 from chronosd.errors import InvalidTask
 from chronosd.handlers.kind import Call, Kind

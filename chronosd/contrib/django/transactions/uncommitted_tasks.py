@@ -12,8 +12,14 @@ from django.db import connections
 
 from chronosd.broker.tasks.workflow import is_recorded
 from chronosd.client.draft import Draft
-from chronosd.contrib.django.commits import Overtaken, hook, is_broken, on_commit_first, position_of
-from chronosd.contrib.django.rows import delete_rows
+from chronosd.contrib.django.transactions.commit_callbacks import (
+    Overtaken,
+    hook,
+    is_broken,
+    on_commit_first,
+    position_of,
+)
+from chronosd.contrib.django.transactions.outbox_rows import delete_rows
 from chronosd.errors import InvalidTask
 
 _log = logging.getLogger("chronosd.client")

@@ -12,14 +12,15 @@ from chronosd.broker.commands import send, send_all
 from chronosd.broker.tasks.outbox import read_receipt, withdraw
 from chronosd.client.core import Core
 from chronosd.client.draft import Draft
-from chronosd.client.outbox import Declaring, OutboxRow, draft_of_row
+from chronosd.client.outbox import OutboxRow
+from chronosd.client.outbox.encoding import Declaring, draft_of_row
 from chronosd.client.polling import Poller
 from chronosd.client.status import TaskStatus, queues_named
 from chronosd.client.unsent import Cancels, Unsent
-from chronosd.contrib.django.commits import is_broken
-from chronosd.contrib.django.outbox import outboxes
-from chronosd.contrib.django.rows import closing_new_connections, rows_of_task
-from chronosd.contrib.django.uncommitted import of_another_thread, own_task, root_of
+from chronosd.contrib.django.transactions.commit_callbacks import is_broken
+from chronosd.contrib.django.transactions.outbox_databases import outboxes
+from chronosd.contrib.django.transactions.outbox_rows import closing_new_connections, rows_of_task
+from chronosd.contrib.django.transactions.uncommitted_tasks import of_another_thread, own_task, root_of
 from chronosd.errors import BrokerUnavailable, InvalidTask, MessageError, PayloadTooLarge, TaskNotFound
 from chronosd.task import State
 

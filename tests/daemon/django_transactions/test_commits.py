@@ -240,7 +240,7 @@ def test_a_callback_that_fails_at_the_commit_loses_no_task(run):
 def test_a_transaction_sees_its_own_task_as_pending(run, outboxes):
     program = """
         from concurrent.futures import ThreadPoolExecutor
-        from chronosd.contrib.django import uncommitted
+        from chronosd.contrib.django.transactions import uncommitted_tasks
 
         aclient = AsyncClient.sharing(client)
         with atomic(), ThreadPoolExecutor() as threads:
@@ -258,7 +258,7 @@ def test_a_transaction_sees_its_own_task_as_pending(run, outboxes):
             ):
                 with raises(InvalidTask, "open transaction commits"):
                     call()
-            uncommitted._MAX_POLLING_S = 0
+            uncommitted_tasks._MAX_POLLING_S = 0
             with raises(InvalidTask, "open transaction commits"):
                 while not task.status().done: ...
         with raises(KeyError, ""), atomic():

@@ -2,7 +2,7 @@
 
 Unlike ``transaction="alias"``, it accepts every call that is valid outside a transaction, and raises the same
 errors at the call, where they still roll the transaction back. It uses the outbox if it can, and otherwise
-sends the tasks after the last commit: see ``without_row``.
+sends the tasks after the last commit: see ``send_without_outbox``.
 """
 
 from collections.abc import Iterable, Sequence
@@ -16,15 +16,20 @@ from chronosd.client.client import Client
 from chronosd.client.core import BaseClient
 from chronosd.client.delivery import Bulk, accepted
 from chronosd.client.draft import Draft, Given, TaskInfo, given_of
-from chronosd.client.outbox import draft_outbox_task, lacks_declarations, rejections, workflow_task
+from chronosd.client.outbox.conflicts import rejections
+from chronosd.client.outbox.encoding import draft_outbox_task, lacks_declarations, workflow_task
 from chronosd.client.outbox.order import has_key
 from chronosd.client.workflows import Chain, ChainInfo, Group, GroupInfo, tasks_of
 from chronosd.client.workflows.drafts import Context, chain_info, draft_workflow
-from chronosd.contrib.django.commits import can_commit, in_transaction
-from chronosd.contrib.django.outbox import is_relayed
-from chronosd.contrib.django.sending import write
-from chronosd.contrib.django.uncommitted import find, lock_of
-from chronosd.contrib.django.without_row import JoinedTask, refuse_ordered_keys, send_at_commit
+from chronosd.contrib.django.transactions.commit_callbacks import can_commit, in_transaction
+from chronosd.contrib.django.transactions.outbox_databases import is_relayed
+from chronosd.contrib.django.transactions.send_with_outbox import write
+from chronosd.contrib.django.transactions.send_without_outbox import (
+    JoinedTask,
+    refuse_ordered_keys,
+    send_at_commit,
+)
+from chronosd.contrib.django.transactions.uncommitted_tasks import find, lock_of
 from chronosd.errors import InvalidTask, PayloadTooLarge, TaskIdConflict
 from chronosd.functions.default_client import is_default
 from chronosd.handlers.kind import Call

@@ -1,0 +1,1 @@
+"""Enqueueing inside Django's transactions, in real projects and databases."""
