@@ -25,7 +25,7 @@ def rejections(core: Core, drafts: Sequence[Draft], *, needs_redis: bool) -> lis
     briefly, and leaves the decision to the later send.
     """
     if core.is_recording:
-        return [*map(core.rejection, drafts)]
+        return [*map(core.rejection, drafts)]  # type: ignore[attr-defined]  # a `Recorder` has it
     replies: list[str | Holder] = [""] * len(drafts)
     asked = [index for index, draft in enumerate(drafts) if draft.new.lock or draft.new.is_custom]
     if needs_redis:  # one draft shows whether a queue's server accepts tasks

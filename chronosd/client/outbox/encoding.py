@@ -80,7 +80,7 @@ def draft_outbox_task(
         "retention": draft.retention or None,
         "reuse_id": None if new.may_reuse_id else False,
         **_flow_options(new),
-        "debounced_by": {"key": _debounce_hash(draft)} if _has_debounce_key(options) else None,
+        "debounced_by": {"key": _debounce_hash(draft)} if has_debounce_key(options) else None,
         "trace": _context_of(draft, payload) or None,
         "receipt": draft.receipt if new.is_custom else None,
         "digest": digest if digest and digest != sha256(payload).hexdigest() else None,
@@ -140,12 +140,13 @@ def _for_declarations(stored: Mapping[str, Any], given: Mapping[str, Any]) -> di
     return {**kept, **turned_off, "declarations": True}
 
 
-def _has_debounce_key(options: Mapping[str, Any]) -> bool:
+def has_debounce_key(options: Mapping[str, Any]) -> bool:
+    """Whether a call with these options is debounced by a key, and not by its arguments."""
     return is_set(options.get("debounce")) and is_set(options.get("debounce_key"))
 
 
 def _refuse_debounce_key(options: Mapping[str, Any]) -> None:
-    if _has_debounce_key(options):
+    if has_debounce_key(options):
         raise InvalidTask(
             "debounce_key: not supported in an outbox, because a row that is relayed late would restore"
             " older arguments; pass only an id as the argument, and debounce_key=False if the kind sets it"

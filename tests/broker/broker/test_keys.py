@@ -24,8 +24,8 @@ DUMPS = {path.stem: json.loads(path.read_text()) for path in sorted(WIRE.glob("*
 
 # The leader of Go's schedulers, who looks after Go's schedules only.
 GOS_ALONE = re.compile(r".*:leader")
-OURS = {"enqueued_at"}
-"""Hash fields beside msg and state of a task that was enqueued here."""
+OURS = {"enqueued_at", "chosen_id"}
+"""Hash fields beside msg and state of a task that was enqueued here with a ``task_id``."""
 
 
 def test_the_keys_are_frozen() -> None:
@@ -35,6 +35,7 @@ def test_the_keys_are_frozen() -> None:
         "queues": namespace.queues,
         "paused": namespace.paused,
         "daemons": namespace.daemons,
+        "outboxes": namespace.outboxes,
         "actions": namespace.actions,
         "console": [namespace.logouts, namespace.bulk_actions, namespace.form_receipt("ab")],
         "schedules": namespace.schedules(""),
@@ -60,6 +61,7 @@ def test_the_keys_are_frozen() -> None:
         "queues": "ns:queues",
         "paused": "ns:paused",
         "daemons": "ns:daemons",
+        "outboxes": "ns:outboxes",
         "actions": "ns:actions",
         "console": ["ns:console:logouts", "ns:console:bulk", "ns:console:form:ab"],
         "schedules": "ns:schedules",

@@ -537,13 +537,13 @@ def test_a_workers_client_joins_although_the_application_has_connected_its_own(p
 def test_a_coroutine_whose_transaction_has_just_ended_enqueues_at_once(program):
     program("""
         import asyncio, contextvars
-        from chronosd.contrib.django import project
+        from chronosd.contrib.django.transactions import hooks
 
         async def leak():
             return contextvars.copy_context()
 
         outlived = async_to_sync(leak)()
-        project.is_awaited_in_transaction = lambda: True  # as it was a moment ago
+        hooks.is_awaited_in_transaction = lambda: True  # as it was a moment ago
         asyncio.run(asyncio.to_thread(outlived.run, asyncio.run, ship.aenqueue("a")))
         assert sent() == ["a"]
     """)

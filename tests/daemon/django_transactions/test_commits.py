@@ -409,6 +409,24 @@ def test_a_rollback_that_django_does_not_track_discards_the_task(run, outboxes):
 
 
 @on_both
+@with_and_without_rows
+def test_clean_savepoints_does_not_change_which_tasks_a_rollback_discards(run, outboxes):
+    program = """
+        with atomic():
+            with atomic():
+                ship.enqueue("before")
+            with raises(KeyError, ""), atomic():
+                transaction.clean_savepoints()
+                ship.enqueue("rolled back")
+                raise KeyError
+            with raises(KeyError, ""), atomic():  # has the name of the first savepoint
+                raise KeyError
+        assert sent() == ["before"]
+    """
+    run(program, outboxes=outboxes)
+
+
+@on_both
 @pytest.mark.parametrize("options", ["", ", transaction='default'"])
 def test_an_ordered_key_follows_the_commits_although_an_earlier_task_is_not_sent_yet(run, options):
     program = f"""

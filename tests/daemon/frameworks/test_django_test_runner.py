@@ -1,5 +1,7 @@
 """Django's tests record their tasks, unless they ask for a server."""
 
+import pytest
+
 TESTS = """
 import pytest
 from chronosd import Client, connect, default_client, handler
@@ -116,6 +118,44 @@ def test_without_a_database(data, again):
 def test_with_a_fixture_of_its_own(own):
     assert len(default_client().enqueued) == 1
 """
+CLASSES = """
+from chronosd import default_client, handler
+from django.test import TestCase
+
+@handler("erase", unique="1h")
+def erase(customer: int): ...
+
+def test_function():
+    erase.enqueue(1)
+
+class First(TestCase):
+    def test_last(self):
+        erase.enqueue(1)
+
+class Second(TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        assert default_client().enqueued == []
+        erase.enqueue(1)
+
+    @classmethod
+    def tearDownClass(cls):
+        erase.enqueue(2)
+        super().tearDownClass()
+
+    def test_last(self):
+        erase.enqueue(1)
+
+class Third(Second): ...
+"""
+CONFTEST = """
+import django
+from django.test.utils import setup_test_environment
+
+django.conf.settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}})
+django.setup()
+setup_test_environment()  # as pytest-django does
+"""
 SETTINGS = """
 SECRET_KEY, INSTALLED_APPS = "x", ["shop"]
 TASKS = {"default": {"BACKEND": "chronosd.contrib.django.TaskBackend"}}
@@ -141,6 +181,23 @@ def test_only_an_explicit_client_or_marker_reaches_the_server(project, queue):
     site.append("conftest.py", "from django.conf import settings\nsettings.configure()\n")
     site.python("-m", "pytest", "test_shop.py::test_marked", "-p", "no:cacheprovider")
     assert queue.redis.xlen(queue.keys.stream) == 2
+
+
+def test_each_class_begins_with_an_empty_recorder(project):
+    site = project("django", ["queues: [default]\nhandlers: [test_shop]\n"])
+    site.append("test_shop.py", CLASSES)
+    site.append("settings.py", "DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3'}}\n")
+    assert "Ran 3 tests" in site.python("-m", "django", "test", "--settings=settings", "test_shop")
+
+
+@pytest.mark.parametrize("fixtures", ["", "chronosd_recorder"])
+def test_each_class_begins_with_an_empty_recorder_under_pytest(project, fixtures):
+    site = project("django", ["queues: [default]\nhandlers: [test_shop]\n"])
+    site.append("test_shop.py", CLASSES)
+    site.append("conftest.py", CONFTEST)
+    tests = [f"test_shop.py::{name}" for name in ("test_function", "Second", "Third")]
+    options = ["-p", "no:cacheprovider", "-o", f"usefixtures={fixtures}"]
+    assert "3 passed" in site.python("-m", "pytest", *tests, *options)
 
 
 def test_each_test_begins_with_an_empty_recorder_and_keeps_it(project):

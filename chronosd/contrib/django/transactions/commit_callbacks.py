@@ -23,30 +23,64 @@ _errors: ContextVar[list[Exception] | None] = ContextVar("chronosd_commit_errors
 """The errors to raise once the running commit callbacks have ended; None if none are running."""
 
 
-class _EarlierSavepoints(set[str]):
-    """All savepoints that a connection has made so far. Their names end with their numbers."""
+class _Savepoints:
+    """Follows the savepoints of a connection from its first callback on.
+
+    Their names do not tell their order, because ``clean_savepoints`` lets Django use a name again.
+    """
 
     def __init__(self, connection: Any) -> None:
-        super().__init__(connection.savepoint_ids)  # as in `on_commit`, should Django change the names
-        self._newest: int = connection.savepoint_state
+        self.made = 0
+        self._connection = connection
+        self._open: list[tuple[object, int]] = []
+        connection._savepoint, connection._savepoint_commit = self._make, self._release
+        connection._savepoint_rollback, connection._commit = self._roll_back, self._commit
+
+    def number_of(self, name: object) -> int:
+        """Returns the value of `made` after the newest savepoint with this name; 0 for an earlier one."""
+        return next((number for own, number in reversed(self._open) if own == name), 0)
+
+    def _make(self, name: str) -> None:
+        type(self._connection)._savepoint(self._connection, name)
+        self.made += 1
+        self._open.append((name, self.made))
+
+    def _release(self, name: str) -> None:
+        type(self._connection)._savepoint_commit(self._connection, name)
+        self._forget_from(self.number_of(name))
+
+    def _roll_back(self, name: str) -> None:
+        type(self._connection)._savepoint_rollback(self._connection, name)
+        self._forget_from(self.number_of(name) + 1)
+
+    def _forget_from(self, number: int) -> None:
+        while self._open and self._open[-1][1] >= number:
+            self._open.pop()
+
+    def _commit(self) -> Any:
+        connection = self._connection
+        self._open.clear()
+        if _is_aborted(connection):
+            connection.run_on_commit = [entry for entry in connection.run_on_commit if not _is_own(entry[1])]
+        return type(connection)._commit(connection)
+
+
+class _EarlierSavepoints(set[str]):
+    """All savepoints that a connection has made so far."""
+
+    def __init__(self, savepoints: _Savepoints) -> None:
+        self._savepoints, self._newest = savepoints, savepoints.made
 
     def __contains__(self, name: object) -> bool:
-        number = str(name).rpartition("_x")[2]
-        return int(number) <= self._newest if number.isdecimal() else super().__contains__(name)
+        return self._savepoints.number_of(name) <= self._newest
 
 
 def hook(alias: str, callback: Callable[[], None]) -> Hook:
     """Returns a commit callback for the open transaction, which any rollback of this moment drops."""
     connection = connections[alias]
-    if connection.vendor == "postgresql" and "_commit" not in vars(connection):
-        connection._commit = partial(_commit, connection)
-    return _EarlierSavepoints(connection), callback, False
-
-
-def _commit(connection: Any) -> Any:
-    if _is_aborted(connection):
-        connection.run_on_commit = [entry for entry in connection.run_on_commit if not _is_own(entry[1])]
-    return type(connection)._commit(connection)
+    if not hasattr(connection, "_chronosd_savepoints"):
+        connection._chronosd_savepoints = _Savepoints(connection)
+    return _EarlierSavepoints(connection._chronosd_savepoints), callback, False
 
 
 def _is_aborted(connection: Any) -> bool:

@@ -12,8 +12,7 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections
 
 from chronosd.broker.tasks.enqueue import Holder
-from chronosd.client.client import Client
-from chronosd.client.core import BaseClient
+from chronosd.client.core import BaseClient, Core
 from chronosd.client.delivery import Bulk, accepted
 from chronosd.client.draft import Draft, Given, TaskInfo, given_of
 from chronosd.client.outbox.conflicts import rejections
@@ -41,7 +40,7 @@ def can_join() -> bool:
     return all(map(can_commit, connections.all(initialized_only=True)))
 
 
-def joins(client: BaseClient, parts: Iterable[Any]) -> bool:
+def joins(client: BaseClient, parts: Iterable[object]) -> bool:
     """Whether a client's call waits for this thread's open transactions.
 
     Only a default client joins them, because another client's Redis may not be that of the table's relay.
@@ -61,14 +60,14 @@ def joins(client: BaseClient, parts: Iterable[Any]) -> bool:
     return True not in at_once
 
 
-def join_task(client: Client, given: Given) -> TaskInfo:
+def join_task(core: Core, given: Given) -> TaskInfo:
     """Enqueues a task when this thread's open transactions have committed.
 
     Raises the errors of `chronosd.Client.enqueue`, and those of the database.
     """
     aliases = in_transaction()
-    task = _drafted(client, given, _has_outbox(client, aliases))
-    (rejection,) = _join(client, aliases, [task])
+    task = _drafted(core, given, _has_outbox(core, aliases))
+    (rejection,) = _join(core, aliases, [task])
     try:
         return accepted(replace(task.draft, reply=rejection)) if rejection else task.draft.info
     except TaskIdConflict as error:
@@ -77,16 +76,16 @@ def join_task(client: Client, given: Given) -> TaskInfo:
         raise
 
 
-def join_many(client: Client, calls: Iterable[Call | Sequence[Any]]) -> list[TaskInfo]:
+def join_many(core: Core, calls: Iterable[Call | Sequence[Any]]) -> list[TaskInfo]:
     """Enqueues the tasks of an ``enqueue_many`` call as `join_task` does, but all together."""
     aliases, tasks = in_transaction(), []
-    has_outbox = _has_outbox(client, aliases)
+    has_outbox = _has_outbox(core, aliases)
     for index, call in enumerate(calls):
         try:
-            tasks.append(_drafted(client, given_of(call), has_outbox))
+            tasks.append(_drafted(core, given_of(call), has_outbox))
         except (InvalidTask, PayloadTooLarge) as error:
             raise type(error)(f"tasks[{index}]: {error}") from None
-    if not any(rejected := _join(client, aliases, tasks)):
+    if not any(rejected := _join(core, aliases, tasks)):
         return [task.draft.info for task in tasks]
     answered = zip((task.draft for task in tasks), rejected, strict=True)
     bulk = Bulk(replace(draft, reply=rejection or draft.state.label) for draft, rejection in answered)
@@ -95,23 +94,31 @@ def join_many(client: Client, calls: Iterable[Call | Sequence[Any]]) -> list[Tas
     return bulk.result()  # raises the error that the call would raise outside a transaction
 
 
-def join_workflow(client: Client, workflow: Chain | Group, headers: Headers | None) -> ChainInfo | GroupInfo:
-    """Enqueues a chain, or a group that has tasks, as `join_task` does."""
-    aliases, draft = in_transaction(), draft_workflow(client.core.drafter, workflow, Context.of_call(headers))
-    stored = workflow_task(draft, workflow) if _has_outbox(client, aliases) else None
-    _join(client, aliases, [JoinedTask(draft, None, stored)])
-    if isinstance(workflow, Group):
-        info: GroupInfo = draft.group.info
-        return info
-    return chain_info(draft.group.info.members[0] if draft.group else draft.info, workflow)
+def join_chain(core: Core, chain: Chain, headers: Headers | None) -> ChainInfo:
+    """Enqueues a chain as `join_task` does."""
+    draft = _join_workflow(core, chain, headers)
+    return chain_info(draft.group.info.members[0] if draft.group else draft.info, chain)
 
 
-def _has_outbox(client: Client, aliases: list[str]) -> bool:
-    return not client.core.is_recording and DEFAULT_DB_ALIAS in aliases and is_relayed(DEFAULT_DB_ALIAS)
+def join_group(core: Core, group: Group, headers: Headers | None) -> GroupInfo:
+    """Enqueues a group that has tasks as `join_task` does."""
+    info: GroupInfo = _join_workflow(core, group, headers).group.info
+    return info
 
 
-def _drafted(client: Client, given: Given, has_outbox: bool) -> JoinedTask:
-    core, (kind, args, options) = client.core, given
+def _join_workflow(core: Core, workflow: Chain | Group, headers: Headers | None) -> Draft:
+    aliases, draft = in_transaction(), draft_workflow(core.drafter, workflow, Context.of_call(headers))
+    stored = workflow_task(draft, workflow) if _has_outbox(core, aliases) else None
+    _join(core, aliases, [JoinedTask(draft, None, stored)])
+    return draft
+
+
+def _has_outbox(core: Core, aliases: list[str]) -> bool:
+    return not core.is_recording and DEFAULT_DB_ALIAS in aliases and is_relayed(DEFAULT_DB_ALIAS)
+
+
+def _drafted(core: Core, given: Given, has_outbox: bool) -> JoinedTask:
+    kind, args, options = given
     # Without any declarations, Redis is needed: the kind may declare a key.
     core.look_up(kind, for_outbox=has_outbox and not lacks_declarations(core.drafter, kind))
     if not has_outbox:
@@ -120,30 +127,30 @@ def _drafted(client: Client, given: Given, has_outbox: bool) -> JoinedTask:
     return JoinedTask(stored.draft, given, stored)
 
 
-def _join(client: Client, aliases: list[str], tasks: Sequence[JoinedTask]) -> list[str | Holder]:
+def _join(core: Core, aliases: list[str], tasks: Sequence[JoinedTask]) -> list[str | Holder]:
     """Makes tasks wait for the commit, except the rejected ones. Returns each task's rejection, if any."""
     stored = [task.stored for task in tasks if task.stored]
     has_rows = bool(stored) and len(aliases) == 1  # a row would be sent although another database rolls back
     # After the commit, an outage would lose a task without a row. And a row that waits for the relay would be
     # overtaken by the later calls of its key that are made outside a transaction.
-    needs_redis = not has_rows or any(has_key(task.row) for task in stored)
-    rejected = _rejections(client, [task.draft for task in tasks], needs_redis=needs_redis)
+    needs_redis = not has_rows or any(map(has_key, stored))
+    rejected = _rejections(core, [task.draft for task in tasks], needs_redis=needs_redis)
     tasks = [task for task, rejection in zip(tasks, rejected, strict=True) if not rejection]
     if not has_rows:
-        refuse_ordered_keys(client, tasks)
-        send_at_commit(client, aliases, tasks)
+        refuse_ordered_keys(core, tasks)
+        send_at_commit(core, aliases, tasks)
         return rejected
     try:
-        write(client, DEFAULT_DB_ALIAS, [task.stored for task in tasks if task.stored], is_joined=True)
+        write(core, DEFAULT_DB_ALIAS, [task.stored for task in tasks if task.stored], is_joined=True)
     except DatabaseError as error:
         error.add_note("enqueue writes to the transaction's outbox; using(transaction=False) sends at once")
         raise
     return rejected
 
 
-def _rejections(client: Client, drafts: Sequence[Draft], *, needs_redis: bool) -> list[str | Holder]:
+def _rejections(core: Core, drafts: Sequence[Draft], *, needs_redis: bool) -> list[str | Holder]:
     """Finds the drafts whose unique lock or id is in use: in the transaction, in this call, or in Redis."""
-    rejected = rejections(client.core, drafts, needs_redis=needs_redis)
+    rejected = rejections(core, drafts, needs_redis=needs_redis)
     in_call: dict[object, Draft] = {}
 
     def holder(key: object) -> Draft | None:

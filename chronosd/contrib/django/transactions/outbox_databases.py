@@ -3,15 +3,19 @@
 import logging
 import sys
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import partial
 from time import monotonic, time
 from typing import Any, Final
 
 from django.apps import apps
 from django.core.checks import Warning
-from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router
 
+from chronosd.broker.admin.partial_reads import if_reachable
+from chronosd.broker.commands import send
+from chronosd.broker.tasks.outbox import read_relayed
+from chronosd.client.core import Core
 from chronosd.client.outbox.relay import NO_TABLE_S, Connect, NoOutbox
 from chronosd.client.outbox.table import TABLE
 from chronosd.config.durations import span
@@ -23,7 +27,7 @@ _OVERDUE_S: Final = 600.0
 
 _with_table: set[str] = set()
 _next_check_at: dict[str, float] = {}
-_next_search_at: dict[str, float] = {}
+_next_search_at = 0.0
 
 
 def has_app() -> bool:
@@ -39,23 +43,22 @@ def is_relayed(alias: str) -> bool:
     return alias in _with_table
 
 
-def outboxes() -> Iterator[str]:
-    """Yields the aliases of the databases that have a relayed outbox.
+def outboxes(core: Core) -> list[str]:
+    """Returns the aliases of the databases in which a task may wait for the relay. Raises BrokerError.
 
-    A database without the table, or a secondary one that has failed, is asked again after `NO_TABLE_S`.
+    Only ``default`` is asked whether it has the table, at most once in `NO_TABLE_S`. Another database may not
+    answer at all, so it counts only if this process has written to its outbox, or a daemon relays it.
     """
-    for alias in _aliases() if apps.ready and has_app() else ():
-        if alias not in _with_table and monotonic() >= _next_search_at.get(alias, 0.0):
-            try:
-                if not is_relayed(alias):
-                    _next_search_at[alias] = monotonic() + NO_TABLE_S
-            except SynchronousOnlyOperation:
-                return
-            except Exception:  # also what a test raises for a database that it forbids
-                if alias != DEFAULT_DB_ALIAS:
-                    _next_search_at[alias] = monotonic() + NO_TABLE_S
-        if alias in _with_table:
-            yield alias
+    global _next_search_at
+    if not (apps.ready and has_app()):
+        return []
+    with suppress(Exception):  # also what a test raises for a database that it forbids
+        if monotonic() >= _next_search_at and not is_relayed(DEFAULT_DB_ALIAS):
+            _next_search_at = monotonic() + NO_TABLE_S
+    if others := {*_aliases()} - {DEFAULT_DB_ALIAS, *_with_table}:
+        relayed = core.drive(if_reachable(core.namespace, send(read_relayed(core.namespace))))
+        others.intersection_update(relayed or ())
+    return sorted(_with_table | others)
 
 
 def warn_if_overdue(alias: str) -> None:

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from django.db import Error, connections, transaction
 
-from chronosd.client.client import Client
+from chronosd.client.core import Core
 from chronosd.client.outbox import OutboxTask
 from chronosd.client.outbox.order import send_earlier_rows
 from chronosd.client.outbox.sending import shorten_receipts_of
@@ -32,7 +32,7 @@ class _Written(NamedTuple):
     is_joined: bool
 
 
-def write(client: Client, alias: str, tasks: Sequence[OutboxTask], *, is_joined: bool = False) -> None:
+def write(core: Core, alias: str, tasks: Sequence[OutboxTask], *, is_joined: bool = False) -> None:
     """Writes tasks to a database's outbox, unless they are only recorded, and sends them after the commit.
 
     With ``is_joined``, a row is deleted once it is sent, so that no other Redis is given its task. Other
@@ -40,13 +40,13 @@ def write(client: Client, alias: str, tasks: Sequence[OutboxTask], *, is_joined:
     """
     with reporting([task.draft for task in tasks]):
         rows = [task.row for task in tasks]
-        seqs = [0] * len(rows) if client.core.is_recording else insert_rows(alias, rows)
+        seqs = [0] * len(rows) if core.is_recording else insert_rows(alias, rows)
     for task, seq in zip(tasks, seqs, strict=True):
-        _send_at_commit(client, alias, _Written(task, seq, is_joined))
+        _send_at_commit(core, alias, _Written(task, seq, is_joined))
 
 
-def _send_at_commit(client: Client, alias: str, written: _Written) -> None:
-    connection, is_real, batch = connections[alias], not client.core.is_recording, _Batch(client, alias)
+def _send_at_commit(core: Core, alias: str, written: _Written) -> None:
+    connection, is_real, batch = connections[alias], not core.is_recording, _Batch(core, alias)
     if not connection.in_atomic_block:
         transaction.on_commit(partial(batch.send_alone, written), using=alias, robust=is_real)
         return
@@ -56,7 +56,7 @@ def _send_at_commit(client: Client, alias: str, written: _Written) -> None:
         then = partial(batch.send_alone, written)
     else:
         last = getattr(hooks[-1][1], "__self__", None) if hooks else None
-        if isinstance(last, _Batch) and last.client.core is client.core:
+        if isinstance(last, _Batch) and last.core is core:
             batch = last
         else:
             hooks.append((set(), batch.send, True))  # only the tasks' own callbacks heed savepoints
@@ -68,8 +68,8 @@ def _send_at_commit(client: Client, alias: str, written: _Written) -> None:
 class _Batch:
     """Sends the tasks that were written in a row, without a commit callback of the application between."""
 
-    def __init__(self, client: Client, alias: str) -> None:
-        self.client, self._alias = client, alias
+    def __init__(self, core: Core, alias: str) -> None:
+        self.core, self._alias = core, alias
         self.committed: list[_Written] = []
         """The tasks that no rollback has undone. Their callbacks run before `send`."""
 
@@ -80,7 +80,7 @@ class _Batch:
     def send(self) -> None:
         if not self.committed:
             return
-        core = self.client.core
+        core = self.core
         if core.is_recording:
             core.send_committed([written.task for written in self.committed])
             return
@@ -104,4 +104,4 @@ class _Batch:
         except Error as error:
             _log.debug("a daemon will delete the outbox rows of the sent tasks: %s", error)
         else:
-            shorten_receipts_of(self.client.core.dispatcher, (task.draft for task in sent.values()))
+            shorten_receipts_of(self.core.dispatcher, (task.draft for task in sent.values()))

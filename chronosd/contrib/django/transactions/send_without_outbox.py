@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from django.db import DEFAULT_DB_ALIAS
 
-from chronosd.client.client import Client
+from chronosd.client.core import Core
 from chronosd.client.delivery import accepted, batched
 from chronosd.client.draft import Draft, Given, new_id
 from chronosd.client.outbox import OutboxTask
@@ -34,12 +34,12 @@ class JoinedTask(NamedTuple):
     """Its form for the outbox, if the default database is in the transaction and has the table."""
 
 
-def refuse_ordered_keys(client: Client, tasks: Sequence[JoinedTask]) -> None:
+def refuse_ordered_keys(core: Core, tasks: Sequence[JoinedTask]) -> None:
     """Raises InvalidTask if a task has a key whose order may matter. Also raises BrokerError."""
     queues = {queue for task in tasks for queue, _ in keys_of(task.draft)}
-    if not queues or client.core.is_recording:
+    if not queues or core.is_recording:
         return
-    if ordered := client.core.drive(may_be_ordered(client.core, queues)):
+    if ordered := core.drive(may_be_ordered(core, queues)):
         raise InvalidTask(
             f"queue {min(ordered)!r} is ordered, or no daemon has served it yet, and without an outbox row a"
             " later transaction could overtake this task; make the call in transaction.on_commit, or enqueue"
@@ -47,24 +47,24 @@ def refuse_ordered_keys(client: Client, tasks: Sequence[JoinedTask]) -> None:
         )
 
 
-def send_at_commit(client: Client, aliases: list[str], tasks: Sequence[JoinedTask]) -> None:
+def send_at_commit(core: Core, aliases: list[str], tasks: Sequence[JoinedTask]) -> None:
     """Sends the tasks of one call together, when all these databases have committed."""
     committed: list[JoinedTask] = []
     for task in tasks:
-        later = [partial(_send_committed, client, committed)] if task is tasks[-1] else []
+        later = [partial(_send_committed, core, committed)] if task is tasks[-1] else []
         UncommittedTask(task.draft, aliases, partial(committed.append, task)).register_first(*later)
 
 
-def _send_committed(client: Client, committed: list[JoinedTask]) -> None:
+def _send_committed(core: Core, committed: list[JoinedTask]) -> None:
     tasks, committed[:] = [*committed], []
     if tasks:
         with raising_after_callbacks():
-            _send(client, tasks)
-            _settle(client, tasks)
+            _send(core, tasks)
+            _settle(core, tasks)
 
 
-def _send(client: Client, tasks: list[JoinedTask]) -> None:
-    core, drafts = client.core, [task.draft for task in tasks]
+def _send(core: Core, tasks: list[JoinedTask]) -> None:
+    drafts = [task.draft for task in tasks]
     if core.is_recording:
         for draft, given, _ in tasks:
             if draft.group:
@@ -83,13 +83,13 @@ def _send(client: Client, tasks: list[JoinedTask]) -> None:
                 return
 
 
-def _settle(client: Client, tasks: list[JoinedTask]) -> None:
+def _settle(core: Core, tasks: list[JoinedTask]) -> None:
     """Leaves the unsent tasks to the relay if there is an outbox; otherwise raises their BrokerError."""
     for task in tasks:
         if problem := refusal(task.draft):  # another producer was faster since the call
             _log.warning("task %s was not enqueued: %s", task.draft.new.id, problem)
-    sent = [task.draft for task in tasks if task.draft.is_answered]
-    shorten_receipts_of(client.core.dispatcher, (draft for draft in sent if draft.receipt))
+    if sent := [task.draft for task in tasks if task.draft.is_answered and task.draft.receipt]:
+        shorten_receipts_of(core.dispatcher, sent)
     if not (unsent := [task for task in tasks if not task.draft.is_answered]):
         return
     failed = next(task.draft for task in unsent if isinstance(task.draft.reply, BrokerError))

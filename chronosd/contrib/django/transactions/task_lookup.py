@@ -16,7 +16,7 @@ from chronosd.client.outbox import OutboxRow
 from chronosd.client.outbox.encoding import Declaring, draft_of_row
 from chronosd.client.polling import Poller
 from chronosd.client.status import TaskStatus, queues_named
-from chronosd.client.unsent import Cancels, Unsent
+from chronosd.client.transactions import Cancels, Unsent
 from chronosd.contrib.django.transactions.commit_callbacks import is_broken
 from chronosd.contrib.django.transactions.outbox_databases import outboxes
 from chronosd.contrib.django.transactions.outbox_rows import closing_new_connections, rows_of_task
@@ -26,21 +26,22 @@ from chronosd.task import State
 
 
 def unsent_status(
-    core: Core, known: TaskStatus[Any], task_id: str, queue: str | None, type_: Any, kind: str | None
+    core: Core, known: TaskStatus[Any], queue: str | None, type_: Any, kind: str | None
 ) -> TaskStatus[Any]:
     """Returns the status of a task that waits for a commit or the relay, or was merged into another task.
 
     For any other id, it returns ``known``, the status in Redis, which may be that of an earlier task with the
     id. Raises the errors of `chronosd.Client.status`.
     """
-    if not _is_valid(task_id):
+    if not _is_valid(task_id := known.id):
         return known
     draft = unsent_draft(core, task_id, queue)
     if draft and draft.workflow_id:
         return TaskStatus(task_id, State.PENDING)
     if draft and kind in (None, draft.kind) and queue in (None, draft.queue.name):
         return TaskStatus(task_id, draft.state)
-    if not known.state and (sent_as := _sent_as(core, task_id, queue)):
+    # Since Redis was read, the relay may have replaced an ended task, and deleted the row.
+    if sent_as := task_id if known.state else _sent_as(core, task_id, queue):
         status = core.drive(core.status(sent_as, queue, type_, kind))
         return status if status.state else known
     return known
@@ -67,7 +68,7 @@ def unsent_draft(core: Core, task_id: str, queue: str | None) -> Draft | None:
 
 
 def reach_unsent(core: Core, task_id: str, queue: str | None, cancels: Cancels, is_known: bool) -> Unsent:
-    """Implements `chronosd.framework.Framework.reach_unsent`."""
+    """Implements `chronosd.client.transactions.Transactions.reach_unsent`."""
     if not _is_valid(task_id):
         return Unsent()
     own = own_task(task_id, queue)
@@ -92,7 +93,7 @@ def _is_valid(task_id: str) -> bool:
 
 
 def _unsent_rows(core: Core, task_id: str, queue: str | None) -> Iterator[Draft]:
-    for row in () if core.is_recording else _rows(task_id):
+    for row in () if core.is_recording else _rows(core, task_id):
         try:
             draft = draft_of_row(row, Declaring(core))
         except InvalidTask, MessageError, PayloadTooLarge:  # the relay reports an invalid row
@@ -103,10 +104,10 @@ def _unsent_rows(core: Core, task_id: str, queue: str | None) -> Iterator[Draft]
             yield draft
 
 
-def _rows(task_id: str) -> list[OutboxRow]:
+def _rows(core: Core, task_id: str) -> list[OutboxRow]:
     rows = []
     with closing_new_connections():
-        for alias in outboxes():
+        for alias in outboxes(core):
             # A database that is down, or that a test forbids, must not fail a call that needs only Redis.
             with suppress(Exception):
                 if not is_broken(connections[alias]):

@@ -85,7 +85,7 @@ def test_an_id_that_has_ended_is_replaced_with_nothing_left_of_the_old_task(
     found.check()
     assert found.places("a") == [State.SCHEDULED if delay_ms else State.PENDING]
     assert word == found.places("a")[0].label
-    assert set(found.hashes["a"]) == {"msg", "state", "enqueued_at"}
+    assert set(found.hashes["a"]) == {"msg", "state", "enqueued_at", "chosen_id"}
     assert bench.stored().payload == b'{"n":2}'
 
 

@@ -54,7 +54,7 @@ def test_a_trigger_becomes_a_task_as_go_s_does_and_moves_the_mark(bench: Bench) 
     found.check()
     assert found.waiting == [task_id]
     stored = bench.hash(task_id)
-    assert set(stored) == {"msg", "state", "enqueued_at"}
+    assert set(stored) == {"msg", "state", "enqueued_at", "chosen_id"}
     assert stored["state"] == "1"
     assert stored["msg"] == (
         f'{{"id":"{task_id}","kind":"mail:send","payload":"eyJ0byI6InRpY2siLCJuIjoxfQ==","queue":"q","state":1,'

@@ -99,8 +99,9 @@ def test_each_of_djangos_test_cases_begins_by_forgetting_the_recorded_tasks(defa
             events.append("test")
 
     monkeypatch.setattr(unittest.TestCase, "run", inspect.unwrap(unittest.TestCase.run))
+    clean_up = inspect.unwrap(unittest.TestCase.doClassCleanups.__func__)
+    monkeypatch.setattr(unittest.TestCase, "doClassCleanups", classmethod(clean_up))
     monkeypatch.setattr(recording, "reset", lambda: events.append("reset"))
-    recording._reset_before_each_test_case.__wrapped__()
-    for _ in range(2):
-        Case()(unittest.TestResult())
-    assert events == ["reset", "test", "reset", "test"]
+    recording._reset_between_test_cases.__wrapped__()
+    unittest.TestSuite([Case(), Case()]).run(unittest.TestResult())
+    assert events == ["reset", "test", "reset", "test", "reset"]

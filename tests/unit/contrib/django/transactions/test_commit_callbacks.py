@@ -96,6 +96,34 @@ def test_a_rollback_to_a_manual_savepoint_drops_only_the_later_callbacks(connect
     assert called == ["before", "after"]
 
 
+@pytest.mark.parametrize("is_followed", [False, True])
+def test_a_manual_savepoint_outlasts_clean_savepoints(connection, is_followed):
+    called = []
+    with transaction.atomic():
+        if is_followed:
+            register(lambda: None)
+        savepoint = connection.savepoint()
+        connection.clean_savepoints()
+        register(partial(called.append, "undone"))
+        connection.savepoint_rollback(savepoint)
+    assert called == []
+
+
+@pytest.mark.parametrize("ending", ["savepoint_commit", "savepoint_rollback"])
+def test_a_name_means_the_outer_savepoint_again_when_the_inner_one_has_ended(connection, ending):
+    called = []
+    with transaction.atomic():
+        connection.savepoint()
+        outer = connection.savepoint()
+        register(partial(called.append, "undone"))
+        connection.clean_savepoints()
+        first, inner = connection.savepoint(), connection.savepoint()
+        assert inner == outer
+        getattr(connection, ending)(first)
+        connection.savepoint_rollback(outer)
+    assert called == []
+
+
 @pytest.mark.parametrize(("status", "expected"), [(INTRANS, ["own", "other"]), (INERROR, ["other"])])
 def test_a_commit_that_postgresql_turns_into_a_rollback_drops_the_callbacks(connection, status, expected):
     connection.vendor, called = "postgresql", []
