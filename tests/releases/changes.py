@@ -20,6 +20,7 @@ CHANGES = (
     Change("call `basicConfig` with a `format`"),
     Change("keep a scoped session's `Session()`, and leave its changes for a later task to commit"),
     Change("rely on `set_config` or `pg_notify` in SQL text across `to_thread` calls"),
+    Change("use Django's outbox in a database other than `default`"),
     Change("list `option-ignored` in `alerts.ignore`"),
     Change("rerun a task so that it calls a step whose error the handler has collected"),
 )

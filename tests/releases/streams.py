@@ -61,8 +61,8 @@ def _fail_after_a_fallback(client, inspector, expected):
 def _write_joined_rows(project, client, expected):
     """The rows that only Django's transactions write: a chain, debounced calls, and a cancelled task."""
     from chronosd.broker.tasks.outbox import withdraw
-    from chronosd.client.outbox import draft_outbox_task, workflow_task
     from chronosd.client.outbox.drivers import insert, refuse_async, run
+    from chronosd.client.outbox.encoding import draft_outbox_task, workflow_task
     from chronosd.client.workflows.drafts import Context, draft_workflow
 
     drafter = client.core.drafter
