@@ -148,6 +148,28 @@ class Second(TestCase):
 
 class Third(Second): ...
 """
+SHARED = """
+import pytest
+from chronosd import default_client, handler
+
+@handler("erase")
+def erase(customer: int): ...
+
+@pytest.fixture(scope="module")
+def erased():
+    erase.enqueue(1)
+    return default_client()
+
+def test_function(erased):
+    assert len(erased.enqueued) == 1
+
+class TestClass:
+    def test_method(self, erased):
+        assert len(erased.enqueued) == 1
+
+def test_after_the_class(erased):
+    assert len(erased.enqueued) == 1
+"""
 CONFTEST = """
 import django
 from django.test.utils import setup_test_environment
@@ -198,6 +220,13 @@ def test_each_class_begins_with_an_empty_recorder_under_pytest(project, fixtures
     tests = [f"test_shop.py::{name}" for name in ("test_function", "Second", "Third")]
     options = ["-p", "no:cacheprovider", "-o", f"usefixtures={fixtures}"]
     assert "3 passed" in site.python("-m", "pytest", *tests, *options)
+
+
+def test_the_tasks_of_a_fixture_outlast_the_tests_that_share_it(project):
+    site = project("django", ["queues: [default]\nhandlers: [test_shop]\n"])
+    site.append("test_shop.py", SHARED)
+    options = ["-p", "no:cacheprovider", "-o", "usefixtures=chronosd_recorder"]
+    assert "3 passed" in site.python("-m", "pytest", "test_shop.py", *options)
 
 
 def test_each_test_begins_with_an_empty_recorder_and_keeps_it(project):
