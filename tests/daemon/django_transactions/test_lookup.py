@@ -9,6 +9,8 @@ import pytest
 from chronosd.client.outbox.table import DDL
 from tests.daemon.django_transactions.test_calls import program as program
 from tests.support.apps.django_outbox import python as python
+from tests.support.apps.django_programs import on_both
+from tests.support.apps.django_programs import postgresql as postgresql
 from tests.support.apps.django_programs import run as run
 from tests.support.apps.django_programs import vendor as vendor
 from tests.support.daemons.daemon import ROOT
@@ -134,6 +136,22 @@ def test_a_database_that_does_not_answer_is_not_asked(program):
         silent.setblocking(False)
         with pytest.raises(BlockingIOError):
             silent.accept()[0].close()
+
+
+@on_both
+def test_a_published_database_without_the_table_keeps_its_transaction(program):
+    """The alias may be another project's. On PostgreSQL, a failed query would undo the transaction."""
+    text = """
+        redis("SADD", sys.argv[2] + ":outboxes", "archive")
+        with atomic("archive"):
+            sql("CREATE TEMPORARY TABLE orders AS SELECT 1", "archive")
+            assert client.status("absent").state is None
+            with CaptureQueriesContext(connections["archive"]) as queries:
+                assert client.status("absent").state is None
+        assert sql("SELECT * FROM orders", "archive") == [(1,)]
+        assert not queries.captured_queries
+    """
+    program(text, settings='DATABASES["archive"] = {**DATABASES["default"]}', outboxes="")
 
 
 def test_a_daemon_publishes_which_further_databases_it_relays(python, daemon, redis, namespace, tmp_path):

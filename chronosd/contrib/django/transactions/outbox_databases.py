@@ -27,7 +27,7 @@ _OVERDUE_S: Final = 600.0
 
 _with_table: set[str] = set()
 _next_check_at: dict[str, float] = {}
-_next_search_at = 0.0
+_next_search_at: dict[str, float] = {}
 
 
 def has_app() -> bool:
@@ -46,19 +46,20 @@ def is_relayed(alias: str) -> bool:
 def outboxes(core: Core) -> list[str]:
     """Returns the aliases of the databases in which a task may wait for the relay. Raises BrokerError.
 
-    Only ``default`` is asked whether it has the table, at most once in `NO_TABLE_S`. Another database may not
-    answer at all, so it counts only if this process has written to its outbox, or a daemon relays it.
+    A database other than ``default`` may not answer at all, so it counts only if this process has written to
+    its outbox, or a daemon relays it. A database without the table is asked again after `NO_TABLE_S`.
     """
-    global _next_search_at
     if not (apps.ready and has_app()):
         return []
-    with suppress(Exception):  # also what a test raises for a database that it forbids
-        if monotonic() >= _next_search_at and not is_relayed(DEFAULT_DB_ALIAS):
-            _next_search_at = monotonic() + NO_TABLE_S
     if others := {*_aliases()} - {DEFAULT_DB_ALIAS, *_with_table}:
         relayed = core.drive(if_reachable(core.namespace, send(read_relayed(core.namespace))))
         others.intersection_update(relayed or ())
-    return sorted(_with_table | others)
+    # A published alias may be another project's, and a query of a missing table would abort a transaction.
+    for alias in (DEFAULT_DB_ALIAS, *others):
+        with suppress(Exception):  # also what a test raises for a database that it forbids
+            if monotonic() >= _next_search_at.get(alias, 0.0) and not is_relayed(alias):
+                _next_search_at[alias] = monotonic() + NO_TABLE_S
+    return sorted(_with_table)
 
 
 def warn_if_overdue(alias: str) -> None:
