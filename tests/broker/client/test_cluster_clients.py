@@ -107,6 +107,24 @@ def test_a_silent_node_does_not_hold_up_the_tasks_of_an_outbox_for_other_nodes(
     assert inspector.queue_stats(other).pending == 2
 
 
+def test_a_relay_does_not_wait_for_the_silent_node_that_lists_the_outboxes(
+    cluster: Cluster, namespace: str, tmp_path: Path
+) -> None:
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+        connection.execute(DDL["sqlite"])
+    with (
+        Client(cluster.url, namespace=namespace, timeout=2 * PROMPT_S) as client,
+        closing(Relay(client, lambda: sqlite3.connect(tmp_path / "shop.db"), alias="archive")) as relay,
+    ):
+        relay.run_once()
+        pid = cluster.primary_of(client.core.namespace.outboxes).server.pid
+        assert pid is not None
+        with paused(pid):
+            started_at = time.monotonic()
+            relay.run_once()
+            assert time.monotonic() - started_at < PROMPT_S
+
+
 def test_an_async_client_enqueues_into_queues_of_all_nodes(
     cluster: Cluster, namespace: str, inspector: Inspector, queues: list[str]
 ) -> None:

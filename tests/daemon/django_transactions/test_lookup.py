@@ -161,7 +161,7 @@ def test_a_daemon_publishes_which_further_databases_it_relays(python, daemon, re
         with closing(sqlite3.connect(tmp_path / f"{alias}.db")) as connection:
             connection.execute(DDL["sqlite"])
     key = f"{namespace}:outboxes"
-    redis.sadd(key, "reporting")  # it has had the table
+    redis.sadd(key, "reporting")  # another project's database of that name has the table
     daemon(
         env={"DJANGO_SETTINGS_MODULE": "settings"},
         pythonpath=[str(tmp_path), str(ROOT)],
@@ -169,6 +169,9 @@ def test_a_daemon_publishes_which_further_databases_it_relays(python, daemon, re
         django="settings",
         outbox={"every": "200ms"},
     ).start()
-    wait_until(lambda: redis.smembers(key) == {b"archive"})
+    wait_until(lambda: redis.sismember(key, "archive"))
+    redis.srem(key, "archive")
+    wait_until(lambda: redis.sismember(key, "archive"))  # a whole pass has ended
+    assert redis.smembers(key) == {b"archive", b"reporting"}
     redis.delete(key)  # as by a restart
     wait_until(lambda: redis.smembers(key) == {b"archive"})
