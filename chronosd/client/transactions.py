@@ -19,7 +19,7 @@ from chronosd.broker.commands import Attempts
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.client.core import BaseClient, Core
 from chronosd.client.draft import Given, TaskInfo
-from chronosd.client.status import TaskStatus, WorkflowId, target_of
+from chronosd.client.status import TaskStatus, WorkflowId, read_chosen_id, target_of
 from chronosd.client.workflows import Chain, ChainInfo, Group, GroupInfo
 from chronosd.errors import TaskFailed, TaskNotFound
 from chronosd.handlers.kind import Call
@@ -105,7 +105,12 @@ def may_be_unsent(core: Core, status: TaskStatus[Any], queue: str | None) -> Att
     """Whether a task may be on its way although Redis has this status: none, or an earlier task's end."""
     if status.state is None:
         return not status.error
-    return status.done and (yield from core.has_chosen_id(status.id, queue))
+    return status.done and (yield from _may_be_reused(core, status.id, queue))
+
+
+def _may_be_reused(core: Core, task: WorkflowId, queue: str | None) -> Attempts[bool]:
+    """Most ended tasks have a generated id, and need no database. A recorder's search needs none anyway."""
+    return core.is_recording or (yield from read_chosen_id(core.settings, *target_of(task, queue)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,9 +150,9 @@ class Reach:
 
     async def _run[T](self, call: _Async[T], drive: _Async[bool], look_up: _Async[Unsent]) -> T | Unsent:
         async def search(*, is_known: bool) -> Unsent:
-            if is_known and not (self.cancels or await drive(self.core.has_chosen_id(self.task, self.queue))):
-                return Unsent()  # most ended tasks need no database
-            return await look_up(partial(self._search, is_known=is_known))
+            if not is_known or self.cancels or await drive(_may_be_reused(self.core, self.task, self.queue)):
+                return await look_up(partial(self._search, is_known=is_known))
+            return Unsent()
 
         try:
             result = await call(self.task, self.queue)

@@ -87,15 +87,17 @@ with connection.execute_wrapper(relay_first):
 """)
 
 
-def test_a_recording_client_prefers_the_uncommitted_retry_to_the_ended_task(program):
+@pytest.mark.parametrize("task_id", [UUID, None])
+def test_a_recording_client_prefers_the_uncommitted_retry_to_the_ended_task(program, task_id):
     program(f"""
         from chronosd.testing import RecordingClient
 
         connect(RecordingClient(inline=True))
-        job = ship.using(task_id={UUID!r}, retention="1h")
-        assert job.enqueue("first").status().done
+        first = ship.using(task_id={task_id!r}, retention="1h").enqueue("first")
+        assert first.status().done
         with atomic():
-            assert async_to_sync(job.enqueue("retry").astatus)().state is State.PENDING
+            retry = ship.using(task_id=first.id).enqueue("retry")
+            assert async_to_sync(retry.astatus)().state is State.PENDING
     """)
 
 
