@@ -18,9 +18,9 @@ from chronosd import framework
 from chronosd.broker.commands import Attempts
 from chronosd.broker.tasks.cancel import Cancellation
 from chronosd.client.core import BaseClient, Core
-from chronosd.client.draft import Given, TaskInfo
+from chronosd.client.draft import Draft, Given, TaskInfo
 from chronosd.client.status import TaskStatus, WorkflowId, read_chosen_id, target_of
-from chronosd.client.workflows import Chain, ChainInfo, Group, GroupInfo
+from chronosd.client.workflows import Chain, Group
 from chronosd.errors import TaskFailed, TaskNotFound
 from chronosd.handlers.kind import Call
 from chronosd.headers import Headers
@@ -53,11 +53,8 @@ class Transactions(Protocol):
     def join_many(self, core: Core, calls: Iterable[Call | Sequence[Any]]) -> list[TaskInfo]:
         """Enqueues the tasks of an ``enqueue_many`` call in the same way."""
 
-    def join_chain(self, core: Core, chain: Chain, headers: Headers | None) -> ChainInfo:
-        """Enqueues a chain in the same way."""
-
-    def join_group(self, core: Core, group: Group, headers: Headers | None) -> GroupInfo:
-        """Enqueues a group that has tasks in the same way."""
+    def join_workflow(self, core: Core, workflow: Chain | Group, headers: Headers | None) -> Draft:
+        """Enqueues a chain, or a group that has tasks, in the same way. Returns its `draft_workflow`."""
 
     def enqueue_in_transaction(self, core: Core, alias: str, call: Call) -> TaskInfo:
         """Enqueues a task as part of the transaction of the database ``alias``."""

@@ -11,9 +11,7 @@ from chronosd.broker.tasks.outbox import find_conflict
 from chronosd.client.catalog import BRIEF_S
 from chronosd.client.core import Core
 from chronosd.client.delivery import accepted
-from chronosd.client.draft import (
-    Draft,
-)
+from chronosd.client.draft import Draft
 from chronosd.client.outbox.sending import back_off, end_backoff, is_backing_off
 from chronosd.errors import BrokerError, BrokerUnavailable
 

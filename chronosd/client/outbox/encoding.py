@@ -17,12 +17,7 @@ from chronosd.broker.message import MAX_PAYLOAD, decode
 from chronosd.broker.tasks.enqueue import NewTask
 from chronosd.broker.tasks.options import HASH_OPTIONS, OPTIONS, Flow, FlowOptions, at_ms_of
 from chronosd.client.core import Core
-from chronosd.client.draft import (
-    Draft,
-    Drafter,
-    new_id,
-    options_of,
-)
+from chronosd.client.draft import Draft, Drafter, new_id, options_of
 from chronosd.client.options import is_set, known_options
 from chronosd.client.outbox import OutboxRow, OutboxTask
 from chronosd.client.outbox.table import SEVERAL_KEYS

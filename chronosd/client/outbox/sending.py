@@ -12,12 +12,7 @@ from chronosd.broker.tasks.enqueue import Holder
 from chronosd.broker.tasks.outbox import shorten_receipt
 from chronosd.client.delivery import Batch, batched
 from chronosd.client.dispatcher import Dispatcher
-from chronosd.client.draft import (
-    Draft,
-    Drafter,
-    conflict,
-    duplicate,
-)
+from chronosd.client.draft import Draft, Drafter, conflict, duplicate
 from chronosd.client.outbox import OutboxTask
 from chronosd.errors import BrokerError
 from chronosd.wording import counted

@@ -18,8 +18,8 @@ from chronosd.client.draft import Draft, Given, TaskInfo, given_of
 from chronosd.client.outbox.conflicts import rejections
 from chronosd.client.outbox.encoding import draft_outbox_task, lacks_declarations, workflow_task
 from chronosd.client.outbox.order import has_key
-from chronosd.client.workflows import Chain, ChainInfo, Group, GroupInfo, tasks_of
-from chronosd.client.workflows.drafts import Context, chain_info, draft_workflow
+from chronosd.client.workflows import Chain, Group, tasks_of
+from chronosd.client.workflows.drafts import Context, draft_workflow
 from chronosd.contrib.django.transactions.commit_callbacks import can_commit, in_transaction
 from chronosd.contrib.django.transactions.outbox_databases import is_relayed
 from chronosd.contrib.django.transactions.send_with_outbox import write
@@ -94,19 +94,8 @@ def join_many(core: Core, calls: Iterable[Call | Sequence[Any]]) -> list[TaskInf
     return bulk.result()  # raises the error that the call would raise outside a transaction
 
 
-def join_chain(core: Core, chain: Chain, headers: Headers | None) -> ChainInfo:
-    """Enqueues a chain as `join_task` does."""
-    draft = _join_workflow(core, chain, headers)
-    return chain_info(draft.group.info.members[0] if draft.group else draft.info, chain)
-
-
-def join_group(core: Core, group: Group, headers: Headers | None) -> GroupInfo:
-    """Enqueues a group that has tasks as `join_task` does."""
-    info: GroupInfo = _join_workflow(core, group, headers).group.info
-    return info
-
-
-def _join_workflow(core: Core, workflow: Chain | Group, headers: Headers | None) -> Draft:
+def join_workflow(core: Core, workflow: Chain | Group, headers: Headers | None) -> Draft:
+    """Enqueues a chain, or a group that has tasks, as `join_task` does. Returns its `draft_workflow`."""
     aliases, draft = in_transaction(), draft_workflow(core.drafter, workflow, Context.of_call(headers))
     stored = workflow_task(draft, workflow) if _has_outbox(core, aliases) else None
     _join(core, aliases, [JoinedTask(draft, None, stored)])

@@ -8,10 +8,9 @@ from chronosd.contrib.django.connections import is_awaited_in_transaction as is_
 from chronosd.contrib.django.transactions.enqueue_by_alias import (
     enqueue_in_transaction as enqueue_in_transaction,
 )
-from chronosd.contrib.django.transactions.enqueue_in_atomic import join_chain as join_chain
-from chronosd.contrib.django.transactions.enqueue_in_atomic import join_group as join_group
 from chronosd.contrib.django.transactions.enqueue_in_atomic import join_many as join_many
 from chronosd.contrib.django.transactions.enqueue_in_atomic import join_task as join_task
+from chronosd.contrib.django.transactions.enqueue_in_atomic import join_workflow as join_workflow
 from chronosd.contrib.django.transactions.enqueue_in_atomic import joins as joins
 from chronosd.contrib.django.transactions.task_lookup import reach_unsent as reach_unsent
 from chronosd.contrib.django.transactions.task_lookup import unsent_status as unsent_status
