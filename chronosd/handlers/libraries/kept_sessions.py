@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from sqlalchemy import Connection, Engine, event
+from sqlalchemy import event
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction
 
 from chronosd.handlers import libraries
-from chronosd.handlers.libraries.sqlalchemy import is_changed, transaction_of
+from chronosd.handlers.libraries.sqlalchemy import is_changed
 from chronosd.task import Task, running_task
 
 
@@ -68,9 +68,8 @@ def leave(task: Task[Any], *, has_failed: bool, thread: int | None = None) -> li
     return found
 
 
-@event.listens_for(Session, "after_transaction_create")
-@event.listens_for(Session, "before_attach")
-def _note_use(session: Session, _: object = None) -> None:
+def note_use(session: Session) -> None:
+    """Records that the calling attempt takes part in a session's transaction."""
     if (watched := _watched.get(session)) is None or (task := _attempt()) is None:
         return
     if watched.owner is None and (isolation := libraries.isolation.get()) and isolation.is_inline:
@@ -78,12 +77,6 @@ def _note_use(session: Session, _: object = None) -> None:
     watched.is_kept |= watched.owner is None or watched.owner() is not task
     watched.attempts[task] = threading.get_ident()
     _used.setdefault(task, WeakSet()).add(session)
-
-
-@event.listens_for(Engine, "before_cursor_execute")
-def _note_statement(connection: Connection, *_: Any) -> None:
-    if begun := transaction_of(connection):
-        _note_use(begun.session)
 
 
 @event.listens_for(Session, "after_transaction_end")

@@ -49,6 +49,22 @@ def test_a_session_from_the_imports_is_rolled_back_and_keeps_its_rows(db, in_wor
     assert (inspect(row).persistent, db.names()) == (True, ["fee"])
 
 
+@pytest.mark.parametrize("form", [as_sync, as_async])
+@pytest.mark.parametrize("deletes", [False, True], ids=["an assignment", "a deletion"])
+def test_a_change_that_sends_no_sql_in_an_open_transaction_is_rolled_back(db, in_worker, form, deletes):
+    db.insert("account", 50)
+    session, errors_of = db.scoped(), in_worker(1)
+    row = session.get_one(Entry, "account")
+    assert row.lines == []
+
+    def fails(task):
+        session.delete(row) if deletes else setattr(row, "cents", 0)
+        decline()
+
+    assert "declined" in errors_of(form(fails))[0]
+    assert (errors_of(form(lambda task: session.commit())), db.column(Entry.cents)) == ([""], [50])
+
+
 def test_a_kept_session_is_rolled_back_when_a_call_in_the_thread_pool_fails(db):
     kept = cache(db.scoped)
 
