@@ -29,7 +29,7 @@ class _Watched:
     owner: ref[Task[Any]] | None
     is_kept: bool = False
     attempts: WeakKeyDictionary[Task[Any], int] = field(default_factory=WeakKeyDictionary)
-    """The attempts in the open transaction, and the thread in which each has last used it."""
+    """The attempts in the open transaction, and the thread in which each last used it; 0 after that call."""
     rolled_back: WeakSet[Task[Any]] = field(default_factory=WeakSet)
 
 
@@ -48,11 +48,14 @@ def watch(session: Any) -> None:
 
 
 def leave(task: Task[Any], *, has_failed: bool, thread: int | None = None) -> list[Any]:
-    """Ends an attempt's use of kept sessions, or only that in a thread. Returns the sessions to roll back."""
+    """Ends an attempt's use of kept sessions, or only that of a thread's call. Returns those to roll back."""
     found = []
     for session in _used.get(task, WeakSet()).copy():
         watched = _watched[session]
         if task not in watched.attempts or thread not in (None, watched.attempts.get(task)):
+            continue
+        if thread and not has_failed:  # the thread's next call may have nothing to do with the session
+            watched.attempts[task] = 0
             continue
         watched.attempts.pop(task, None)
         if not watched.is_kept:

@@ -65,6 +65,22 @@ def test_a_change_that_sends_no_sql_in_an_open_transaction_is_rolled_back(db, in
     assert (errors_of(form(lambda task: session.commit())), db.column(Entry.cents)) == ([""], [50])
 
 
+def test_a_call_that_fails_without_using_a_kept_session_leaves_it_alone(db):
+    kept = cache(db.scoped)
+
+    async def creates(task):
+        kept()
+
+    async def goes_on(task):
+        await asyncio.to_thread(kept().add, Entry(name="fee"))
+        with pytest.raises(RuntimeError):
+            await asyncio.to_thread(decline)
+        await asyncio.to_thread(kept().commit)
+
+    assert with_default_pool(creates) + with_default_pool(goes_on) == [Succeeded()] * 2
+    assert db.names() == ["fee"]
+
+
 def test_a_kept_session_is_rolled_back_when_a_call_in_the_thread_pool_fails(db):
     kept = cache(db.scoped)
 
