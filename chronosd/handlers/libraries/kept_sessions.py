@@ -71,6 +71,11 @@ def leave(task: Task[Any], *, has_failed: bool, thread: int | None = None) -> li
     return found
 
 
+def is_in_use(session: Session) -> bool:
+    """Whether a session is kept, and an attempt takes part in its transaction."""
+    return bool((watched := _watched.get(session)) and watched.is_kept and watched.attempts)
+
+
 def note_use(session: Session) -> None:
     """Records that the calling attempt takes part in a session's transaction."""
     if (watched := _watched.get(session)) is None or (task := _attempt()) is None:

@@ -150,3 +150,19 @@ def test_other_endings_leave_an_attempt_s_changes_alone(db, in_worker, fails):
     assert errors_of(as_async(lambda task: kept())) == [""]
     saved, other = errors_of(*meanwhile(kept, decline if fails else lambda: kept().scalar(select(1))))
     assert (saved, bool(other), db.names()) == ("", fails, ["fee"])
+
+
+def test_the_end_of_the_attempt_that_has_created_the_session_leaves_another_s_changes_alone(db, in_worker):
+    kept, exists = cache(db.scoped), asyncio.Event()
+    saves, reads = meanwhile(kept, lambda: None)
+
+    async def creates(task):
+        kept()
+        exists.set()
+        await reads(task)
+
+    async def joins(task):
+        await exists.wait()
+        await saves(task)
+
+    assert (in_worker(2)(creates, joins), db.names()) == (["", ""], ["fee"])
