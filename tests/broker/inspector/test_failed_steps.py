@@ -96,6 +96,27 @@ def test_a_cancelled_task_with_a_clean_up_keeps_its_errors(mailer, flow, inspect
     assert list(inspector.find_task("mailer").step_errors) == ["connect", BOB]
 
 
+@pytest.mark.parametrize("has_finished", [True, False])
+def test_a_nested_step_is_named_only_if_a_rerun_can_reach_it(flow, inspector, has_finished):
+    def pay(task):
+        with suppress(ZeroDivisionError):
+            task.step("card", divmod, 1, 0)
+        task.step("invoice", int)
+        assert has_finished
+
+    def handler(task):
+        task.step("pay", pay, task)
+        raise ConnectionError
+
+    parent = Parent(flow, task_id="order")
+    flow.redis.hset(parent.queue.task("order"), Field.STEPS, 1)
+    assert isinstance(parent.attempt(handler), Failed)
+    flow.bury(parent.run)
+    found = inspector.find_task("order")
+    assert "card" in found.step_errors
+    assert found.failed_steps == (() if has_finished else ("card", "pay"))
+
+
 def test_task_show_names_the_step_and_prints_a_command_that_calls_it(mailer, chronosd):
     _, advice = chronosd("task", "show", "mailer").split(
         f"replay the errors of step {BOB}. For a new call:\n"
