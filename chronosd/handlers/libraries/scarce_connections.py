@@ -4,8 +4,9 @@ The session's transaction must be implicit and have no snapshot, and one of thes
 
 - It has run only plain queries: those whose elements are all of a class in `_HARMLESS`, or of a subclass of
   ``Select``.
-- It has also run SQL text that returned rows, its call in the thread pool has ended, and the database
-  confirms that the connection holds no write and no lock. Only PostgreSQL and SQLite can be asked.
+- It has also run SQL text that returned rows, its call in the thread pool has ended, no result of that text
+  is still referenced, and the database confirms that the connection holds no write and no lock. Only
+  PostgreSQL and SQLite can be asked.
 
 Importing this module installs the patches and the listeners.
 """
@@ -78,6 +79,8 @@ class Users:
 users: WeakKeyDictionary[Session, Users] = WeakKeyDictionary()
 _readers: WeakKeyDictionary[SessionTransaction, bool] = WeakKeyDictionary()
 """The implicit transactions that have run only plain queries (True), or SQL text too (False)."""
+_executions: WeakKeyDictionary[Connection, WeakSet[object]] = WeakKeyDictionary()
+"""The execution contexts of SQL text. Each lives as long as its result, which may have unread rows."""
 _is_plain: WeakKeyDictionary[Compiled, bool] = WeakKeyDictionary()
 
 
@@ -97,7 +100,7 @@ def _release_if_scarce(reader: SessionTransaction) -> None:
         with suppress(Exception):  # the connection may be gone
             if not is_scarce or not is_own or connection.dialect.is_async or _has_snapshot(connection):
                 continue
-            if is_plain or _holds_nothing(connection):
+            if is_plain or (not _executions.get(connection) and _holds_nothing(connection)):
                 del held[connection], held[connection.engine]
                 connection.close()
     if not held:
@@ -160,6 +163,7 @@ def _note_statement(
         return
     if not (compiled := context and context.compiled) or isinstance(compiled.statement, _TEXT):
         _readers[begun] = False
+        _executions.setdefault(connection, WeakSet()).add(context or connection)
     elif not _is_plain_query(compiled):
         _readers.pop(begun, None)
 

@@ -165,6 +165,20 @@ def test_a_lock_or_setting_keeps_its_connection_between_calls(scoped, in_new_thr
     assert (outcomes(locks), in_use) == ([Succeeded()], dict.fromkeys(statements, 1))
 
 
+@on("sqlite", POSTGRESQL)
+def test_a_result_that_a_call_returns_keeps_its_connection_while_it_exists(scoped, in_new_thread):
+    engine = engine_of(scoped)
+
+    async def reads(task):
+        result = await in_new_thread(scoped.execute, text(READ))
+        in_use, cents = engine.pool.checkedout(), result.scalar()
+        del result
+        await in_new_thread(lambda: scoped.execute(text(READ)).fetchone())
+        return in_use, cents, engine.pool.checkedout()
+
+    assert outcomes(reads) == [Succeeded(b"[1,50,0]")]
+
+
 @on(POSTGRESQL)
 def test_a_transaction_goes_on_if_the_database_refuses_to_list_its_locks(scoped, in_new_thread):
     @event.listens_for(engine_of(scoped), "before_cursor_execute", retval=True)
