@@ -83,8 +83,9 @@ def note_use(session: Session) -> None:
     if watched.owner is None and (isolation := libraries.isolation.get()) and isolation.is_inline:
         return  # it is the test's session
     watched.is_kept |= watched.owner is None or watched.owner() is not task
+    if task not in watched.attempts:
+        _used.setdefault(task, WeakSet()).add(session)
     watched.attempts[task] = threading.get_ident()
-    _used.setdefault(task, WeakSet()).add(session)
 
 
 @event.listens_for(Session, "after_transaction_end")
