@@ -66,6 +66,7 @@ def test_a_view_of_flask_is_recognized():
 
 
 def test_a_select_with_a_hint_or_suffix_is_no_plain_query():
+    import sqlalchemy.orm  # noqa: F401 (first, as its import hook may load the module below)
     from sqlalchemy import column, select, table
 
     from chronosd.handlers.libraries.scarce_connections import _is_plain_query
