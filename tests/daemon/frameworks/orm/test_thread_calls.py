@@ -166,13 +166,13 @@ def test_a_lock_or_setting_keeps_its_connection_between_calls(scoped, in_new_thr
 
 
 @on("sqlite", POSTGRESQL)
-def test_a_result_that_a_call_returns_keeps_its_connection_while_it_exists(scoped, in_new_thread):
+def test_a_result_that_a_call_returns_keeps_its_connection_but_its_rows_do_not(scoped, in_new_thread):
     engine = engine_of(scoped)
 
     async def reads(task):
         result = await in_new_thread(scoped.execute, text(READ))
         in_use, cents = engine.pool.checkedout(), result.scalar()
-        del result
+        await in_new_thread(scoped.rollback)
         await in_new_thread(lambda: scoped.execute(text(READ)).fetchone())
         return in_use, cents, engine.pool.checkedout()
 
