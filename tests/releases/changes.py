@@ -22,5 +22,5 @@ CHANGES = (
     Change("rely on `set_config` or `pg_notify` in SQL text across `to_thread` calls"),
     Change("use Django's outbox in a database other than `default`"),
     Change("list `option-ignored` in `alerts.ignore`"),
-    Change("rerun a task so that it calls a step whose error the handler has collected"),
+    Change("rerun a task so that it calls a step whose error or timeout the handler has collected"),
 )
