@@ -109,6 +109,17 @@ STORED = {
     + recipe("runtime", "python", "dictConfig(LOGGING)"),
     "the manual's structlog": recipe("runtime", "python", "LoggerFactory")
     + "write = structlog.get_logger('bank').error",
+    "structlog's defaults on a logger": """
+        import structlog
+        bank.addFilter(hide)
+        write = structlog.wrap_logger(bank).error
+    """,
+    "structlog with only a factory": """
+        import structlog
+        root.handlers = [masked(logging.StreamHandler()), masked(task_log())]
+        structlog.configure(logger_factory=structlog.stdlib.LoggerFactory())
+        write = structlog.get_logger("bank").error
+    """,
     "the manual's loguru": recipe("runtime", "python", "from loguru") + "write = logger.error",
 }
 NOT_STORED = {
