@@ -159,6 +159,12 @@ def test_a_pager_claims_only_the_records_that_it_takes(run, logger):
     assert (found.shown, found.stored, found.own) == (["paid"], ["paid"], ["failed"])
 
 
+def test_a_task_log_handler_beside_a_pager_leaves_the_lower_lines_stored(run):
+    set_up = "root.handlers = [sender(Mask(), 'ERROR'), sender(Mask(), 'ERROR', TaskLogHandler())]"
+    found = run(set_up, "bank.info('paying'); bank.error('card 4242')")
+    assert (found.shown, found.stored) == (["paying"], ["paying", "card ****"])
+
+
 def test_a_record_that_another_logger_has_created_is_claimed_where_it_is_handled(run):
     record = "logging.makeLogRecord(dict(name='remote', msg='card 4242', levelno=30))"
     found = run("bank.addHandler(file(Mask()))", f"bank.handle({record})")
