@@ -71,10 +71,11 @@ def test_an_object_as_the_event_has_the_text_of_the_daemon_s_log():
     assert texts == ["Card(****)"]
 
 
-def test_frames_are_removed_from_json_and_from_the_lines_of_loguru(handler):
+@pytest.mark.parametrize("diagnose", [True, False])
+def test_frames_are_removed_from_json_and_from_the_lines_of_loguru(handler, diagnose):
     as_json = logging.Formatter()
     as_json.format = lambda record: json.dumps([record.msg, as_json.formatException(record.exc_info)])
-    sink = loguru.logger.add(handler, format="{message}")
+    sink = loguru.logger.add(handler, format="{message}", diagnose=diagnose)
     with attempt() as texts:
         try:
             json.loads("")
