@@ -13,10 +13,13 @@ class Change(NamedTuple):
 
 
 CHANGES = (
-    Change("have a logging handler, configure structlog, or run an in-process `Worker`"),
+    Change(
+        "have a logging handler, give structlog processors or a logger factory, or run an in-process `Worker`"
+    ),
+    Change("give structlog only a logger factory, or use `wrap_logger`"),
     Change("log with Flask's `app.logger`"),
     Change("put a mask on `root.handlers` without adding a handler"),
-    Change("have a handler for ERROR or higher, such as a pager, and no other"),
+    Change("have a handler for ERROR or higher, such as a pager or Django's `mail_admins`, and no other"),
     Change("call `basicConfig` with a `format`"),
     Change("keep a scoped session's `Session()`, and leave its changes for a later task to commit"),
     Change("rely on `set_config` or `pg_notify` in SQL text across `to_thread` calls"),
