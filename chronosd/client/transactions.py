@@ -62,6 +62,9 @@ class Transactions(Protocol):
     def own_task(self, task_id: str, queue: str | None) -> object | None:
         """Returns the task with this id if it waits for the commit of the calling thread's transaction."""
 
+    def may_wait(self, task_id: str) -> bool:
+        """Whether the project has an outbox, or a transaction of this process has the task. Does no I/O."""
+
     def unsent_status(
         self, core: Core, known: TaskStatus[Any], queue: str | None, type_: Any, kind: str | None
     ) -> TaskStatus[Any]:
@@ -107,7 +110,10 @@ def may_be_unsent(core: Core, status: TaskStatus[Any], queue: str | None) -> Att
 
 def _may_be_reused(core: Core, task: WorkflowId, queue: str | None) -> Attempts[bool]:
     """Most ended tasks have a generated id, and need no database. A recorder's search needs none anyway."""
-    return core.is_recording or (yield from read_chosen_id(core.settings, *target_of(task, queue)))
+    task_id, name = target_of(task, queue)
+    if not hooks().may_wait(task_id):
+        return False
+    return core.is_recording or (yield from read_chosen_id(core.settings, task_id, name))
 
 
 @dataclass(frozen=True, slots=True)

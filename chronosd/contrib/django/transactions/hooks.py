@@ -12,6 +12,7 @@ from chronosd.contrib.django.transactions.enqueue_in_atomic import join_many as 
 from chronosd.contrib.django.transactions.enqueue_in_atomic import join_task as join_task
 from chronosd.contrib.django.transactions.enqueue_in_atomic import join_workflow as join_workflow
 from chronosd.contrib.django.transactions.enqueue_in_atomic import joins as joins
+from chronosd.contrib.django.transactions.task_lookup import may_wait as may_wait
 from chronosd.contrib.django.transactions.task_lookup import reach_unsent as reach_unsent
 from chronosd.contrib.django.transactions.task_lookup import unsent_status as unsent_status
 from chronosd.contrib.django.transactions.uncommitted_tasks import own_task as own_task

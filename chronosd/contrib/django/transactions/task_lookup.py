@@ -5,6 +5,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any
 
+from django.apps import apps
 from django.db import connections
 
 from chronosd.broker.admin.inspect import check_id
@@ -18,11 +19,21 @@ from chronosd.client.polling import Poller
 from chronosd.client.status import TaskStatus, queues_named
 from chronosd.client.transactions import Cancels, Unsent
 from chronosd.contrib.django.transactions.commit_callbacks import is_broken
-from chronosd.contrib.django.transactions.outbox_databases import outboxes
+from chronosd.contrib.django.transactions.outbox_databases import has_app, outboxes
 from chronosd.contrib.django.transactions.outbox_rows import closing_new_connections, rows_of_task
-from chronosd.contrib.django.transactions.uncommitted_tasks import of_another_thread, own_task, root_of
+from chronosd.contrib.django.transactions.uncommitted_tasks import (
+    is_of_any_thread,
+    of_another_thread,
+    own_task,
+    root_of,
+)
 from chronosd.errors import BrokerUnavailable, InvalidTask, MessageError, PayloadTooLarge, TaskNotFound
 from chronosd.task import State
+
+
+def may_wait(task_id: str) -> bool:
+    """Implements `chronosd.client.transactions.Transactions.may_wait`."""
+    return is_of_any_thread(task_id) or (apps.ready and has_app())
 
 
 def unsent_status(

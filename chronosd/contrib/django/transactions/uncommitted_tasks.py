@@ -157,6 +157,11 @@ def root_of(any_id: str) -> str:
     return any_id.partition(":")[0] if is_recorded(any_id) else any_id
 
 
+def is_of_any_thread(task_id: str) -> bool:
+    """Whether a task, or its workflow, may wait for a commit in this process."""
+    return task_id in _of_all_threads or root_of(task_id) in _of_all_threads
+
+
 def of_another_thread(task_id: str) -> Draft | None:
     """Returns the draft of a task that waits for a commit in another thread of this process."""
     task = _of_all_threads.get(task_id) or _of_all_threads.get(task_id := root_of(task_id))

@@ -292,3 +292,11 @@ def test_the_example_for_django_in_the_manual_works() -> None:
     execute(example, {"transaction": transaction, "User": User, "client": client})
     task = client.enqueued[-1]
     assert (task.kind, task.args) == ("email:welcome", {"user_id": User.objects.get(username="ada").pk})
+
+
+def test_an_ended_task_costs_no_further_read_in_a_project_without_an_outbox() -> None:
+    from chronosd import Client, State, TaskStatus
+    from chronosd.client.transactions import may_be_unsent
+
+    with Client("unix:///no/server") as client:
+        assert list(may_be_unsent(client.core, TaskStatus("job", State.COMPLETED), "default")) == []
