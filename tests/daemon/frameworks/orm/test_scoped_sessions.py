@@ -521,3 +521,10 @@ def test_an_application_may_import_any_part_of_sqlalchemy_first(first):
     """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=LONG_S)
     assert done.returncode == 0, done.stderr
+
+
+def test_an_async_scoped_session_still_works_after_many_inline_tasks():
+    for _ in range(sys.getrecursionlimit()):
+        assert run(lambda task: None) == Succeeded()
+    scoped = async_scoped_session(async_sessionmaker(), lambda: "scope")
+    assert scoped() is scoped()
