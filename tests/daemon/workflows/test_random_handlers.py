@@ -1,4 +1,4 @@
-"""Random handlers have the steps, children and result that they would have if their waits blocked.
+"""Random handlers have the steps, children, output and result that they would have if their waits blocked.
 
 A seed repeats a program, but not the timing of its branches. Each test begins at another seed, unless
 ``--program-seed N`` is given; with ``--programs 1``, that repeats one program.
@@ -16,6 +16,7 @@ from chronosd.testing import RecordingClient
 from tests.support.differential import jobs
 from tests.support.differential.cancelling import Cancellations, holding, may_hang
 from tests.support.differential.comparison import Comparison, report
+from tests.support.differential.output import OutputComparison
 from tests.support.differential.programs import generate
 from tests.support.differential.stopping import Stops, leaves_branches_running
 from tests.support.waiting import LONG_S, wait_until
@@ -32,16 +33,29 @@ PROGRAMS_PER_KILL = 10
 
 @pytest.fixture
 def check(request):
-    """Compares ``count`` programs from the seed ``first``, unless the options choose others."""
+    """Compares ``count`` programs from the seed ``first``, unless the options choose others. Returns how many."""
 
-    def check(comparison, *, first, count, has_timers=True):
+    def check(comparison, *, first, count, **options):
         chosen = request.config.getoption("--program-seed")
         first = first if chosen is None else chosen
         seeds = range(first, first + (request.config.getoption("--programs") or count))
-        if found := comparison.disagreements(generate(seed, has_timers=has_timers) for seed in seeds):
+        if found := comparison.disagreements(generate(seed, **options) for seed in seeds):
             pytest.fail(report(found), pytrace=False)
+        return len(seeds)
 
     return check
+
+
+def killer(running, killed):
+    """Returns a callback that kills a worker after every few programs, and adds its pid to ``killed``."""
+
+    def kill(ended):
+        if ended % PROGRAMS_PER_KILL == 1:
+            pid = random.choice(wait_until(lambda: [*set(running.worker_pids()) - killed]))
+            killed.add(pid)
+            os.kill(pid, signal.SIGKILL)
+
+    return kill
 
 
 @pytest.mark.slow(in_gate=True)
@@ -54,16 +68,21 @@ def test_a_daemon_agrees_with_blocking_waits(check, daemon, client, tmp_path):
 
 @pytest.mark.slow(in_gate=True)
 def test_kills_repeat_only_the_calls_in_flight(check, daemon, client, tmp_path):
-    running, killed = daemon(config=CONFIG, workers=2).start(), set()
-
-    def kill(ended):
-        if ended % PROGRAMS_PER_KILL == 1:
-            pid = random.choice(wait_until(lambda: [*set(running.worker_pids()) - killed]))
-            killed.add(pid)
-            os.kill(pid, signal.SIGKILL)
-
+    killed = set()
+    kill = killer(daemon(config=CONFIG, workers=2).start(), killed)
     comparison = Comparison(client, tmp_path, max_retry=1000, killed=killed, after_program=kill)
     check(comparison, first=1000, count=80)
+
+
+@pytest.mark.slow(in_gate=True)
+def test_the_output_is_that_of_an_uninterrupted_run(check, daemon, client, inspector, tmp_path):
+    killed = set()
+    kill = killer(daemon(config=CONFIG, workers=2).start(), killed)
+    comparison = OutputComparison(
+        client, tmp_path, max_retry=1000, killed=killed, after_program=kill, inspector=inspector
+    )
+    count = check(comparison, first=7000, count=40, has_output=True)
+    assert comparison.compared >= count // 3
 
 
 def test_only_a_clean_up_follows_a_cancellation(request, daemon, client, inspector, redis, tmp_path):

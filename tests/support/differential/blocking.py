@@ -40,6 +40,9 @@ class BlockingTask:
             self._world.write("received", error.args[0])
             return function(*args, **options)
 
+    def emit(self, piece: str) -> None:
+        self._world.write("piece", piece)
+
     def sleep(self, name: str, delay: str) -> None:
         pass
 
@@ -65,6 +68,7 @@ class AsyncBlockingTask:
     def __init__(self, world: World) -> None:
         self._world = world
         self._sync = BlockingTask(world)
+        self.emit = self._sync.emit
         self._never = asyncio.Event()  # also keeps the collector from destroying branches that wait forever
 
     async def step(self, name: str, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
@@ -99,7 +103,7 @@ class AsyncBlockingTask:
 def run_blocking(program: Program, ledger: Path) -> Any:
     """Runs a program with blocking waits, and returns its result, or None if it has raised.
 
-    The program's effects and its error are written to the file ``ledger``.
+    The program's effects, its pieces and its error are written to the file ``ledger``.
     """
     world = World(ledger, "blocking", pause_s=0)
 

@@ -55,12 +55,18 @@ def differences(expected: Behaviour, actual: Behaviour) -> list[str]:
     found = []
     if expected.end != actual.end:
         found += [f"expected: {expected.end}", f"actual:   {actual.end}"]
-    wanted, done = Counter(expected.effects), Counter(actual.effects)
+    return found + name_differences(expected.effects, actual.effects)
+
+
+def name_differences(expected: list[str], actual: list[str]) -> list[str]:
+    """Describes the names that are missing, extra, or in the wrong order although they are not concurrent."""
+    found = []
+    wanted, done = Counter(expected), Counter(actual)
     if wanted != done:
         found.append(f"missing: {[*(wanted - done).elements()]}, extra: {[*(done - wanted).elements()]}")
-    common = [effect for effect in expected.effects if effect in done]
+    common = [name for name in expected if name in done]
     for first, second in combinations(common, 2):
-        if actual.effects.index(first) > actual.effects.index(second) and not are_concurrent(first, second):
+        if actual.index(first) > actual.index(second) and not are_concurrent(first, second):
             return [*found, f"{second} came before {first}"]
     return found
 
@@ -73,7 +79,7 @@ def report(disagreements: Sequence[Disagreement]) -> str:
 
 
 @dataclass(slots=True)
-class _Run:
+class Run:
     program: Program
     ledger: Ledger
     task: Any
@@ -106,8 +112,7 @@ class Comparison:
         found = []
         for ended, (run, actual) in enumerate(self._behaviours(programs), 1):
             self.after_program(ended)
-            expected = blocking_behaviour(run.program, run.ledger.path.with_suffix(".blocking"))
-            if different := differences(expected, actual):
+            if different := self._differences(run, actual):
                 found.append(Disagreement(run.program, different))
         return found
 
@@ -119,8 +124,11 @@ class Comparison:
         """Lets time pass between two looks at the tasks."""
         time.sleep(_POLL_S)
 
-    def _behaviours(self, programs: Iterable[Program]) -> Iterable[tuple[_Run, Behaviour]]:
-        waiting, running, progressed_at = iter(programs), list[_Run](), time.monotonic()
+    def _differences(self, run: Run, actual: Behaviour) -> list[str]:
+        return differences(blocking_behaviour(run.program, run.ledger.path.with_suffix(".blocking")), actual)
+
+    def _behaviours(self, programs: Iterable[Program]) -> Iterable[tuple[Run, Behaviour]]:
+        waiting, running, progressed_at = iter(programs), list[Run](), time.monotonic()
         while running := [*running, *map(self._start, islice(waiting, _AT_ONCE - len(running)))]:
             is_stuck = time.monotonic() - progressed_at > self.patience_s
             for run in [*running]:
@@ -143,13 +151,13 @@ class Comparison:
                 return Behaviour(_effects(entries[:index], self.killed), f"raises {entry.note}")
         return Behaviour(_effects(entries, self.killed), end)
 
-    def _start(self, program: Program) -> _Run:
+    def _start(self, program: Program) -> Run:
         ledger = Ledger(self.directory / f"{program.seed}.ledger")
         handler = jobs.run_async if program.is_async else jobs.run_sync
         call = handler.bind(str(ledger.path), program.source, self.child_queue)
-        return _Run(program, ledger, self.client.enqueue(call, queue=self.queue, max_retry=self.max_retry))
+        return Run(program, ledger, self.client.enqueue(call, queue=self.queue, max_retry=self.max_retry))
 
-    def _advance(self, run: _Run) -> str:
+    def _advance(self, run: Run) -> str:
         """Returns how the task has ended. If it has not, this may send a signal, and returns ""."""
         status = self.client.status(run.task)
         if status.state is State.COMPLETED:
@@ -160,7 +168,7 @@ class Comparison:
             self._send_signal(run)
         return ""
 
-    def _send_signal(self, run: _Run) -> None:
+    def _send_signal(self, run: Run) -> None:
         """Sends a few values of a signal that the program has asked for.
 
         Signals are sent one at a time, so that a task which fails to wake for one of its waits never ends.

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from chronosd import Chain, RetryIn, Signal, SkipRetry, TaskFailed, current_task, handler
+from chronosd import Chain, RateLimited, RetryIn, Signal, SkipRetry, TaskFailed, current_task, handler
 from chronosd.worker.execution import cancellation
 from chronosd.worker.execution.run import Cancelled
 from tests.support.differential.world import Outage, World
@@ -84,7 +84,7 @@ def _timing_out_at_random() -> Iterator[None]:
 
 
 def _world(ledger: str, pause_s: float = _PAUSE_S) -> World:
-    return World(ledger, current_task().id, pause_s)
+    return World(ledger, current_task().id, pause_s, lambda: RateLimited("1ms"))
 
 
 def _call(ledger: str, source: str, child_queue: str, pause_s: float = _PAUSE_S) -> Any:

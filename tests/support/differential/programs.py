@@ -31,13 +31,15 @@ class Program:
     source: str
 
 
-def generate(seed: int, *, has_timers: bool = True) -> Program:
+def generate(seed: int, *, has_timers: bool = True, has_output: bool = False) -> Program:
     """Generates the program for a seed. Two of three programs are async.
 
-    Without ``has_timers``, no wait ends because time has passed, and no attempt is retried.
+    Without ``has_timers``, no wait ends because time has passed, and no attempt is retried. With
+    ``has_output``, the program emits pieces around its statements, and so do the functions of its steps.
     """
     is_async = seed % 3 != 0
-    return Program(seed, is_async, "\n".join(_Writer(seed, is_async, has_timers).program()) + "\n")
+    lines = _Writer(seed, is_async, has_timers, has_output).program()
+    return Program(seed, is_async, "\n".join(lines) + "\n")
 
 
 def are_concurrent(first: str, second: str) -> bool:
@@ -70,15 +72,17 @@ def _literal(name: str) -> str:
 
 
 class _Writer:
-    def __init__(self, seed: int, is_async: bool, has_timers: bool) -> None:
+    def __init__(self, seed: int, is_async: bool, has_timers: bool, has_output: bool) -> None:
         self.random, self.is_async, self.has_timers = random.Random(seed), is_async, has_timers
-        self.numbers, self.statements = count(1), 0
+        self.numbers, self.statements, self.has_output = count(1), 0, has_output
+        self.certain_failures = 999 if has_output else 1
+        """The failures of a step that must fail. With output, a 429 may cause further calls of that step."""
         self.async_, self.await_ = ("async ", "await ") if is_async else ("", "")
 
     def program(self) -> Lines:
         scope = _Scope()
         body = [*self.block(scope), *self.compound(scope), *self.outermost(scope), *self.block(scope)]
-        return self.function("program", body)
+        return self.function("program", [*["let_steps_emit()"] * self.has_output, *body])
 
     def outermost(self, scope: _Scope) -> Lines:
         """Generates one of the constructs that must not be within a ``try`` block or a branch."""
@@ -113,7 +117,7 @@ class _Writer:
             hanging, failing, *_ = (_literal(self.name(branch, "s")) for branch in self.fork(scope).values())
             starts = [
                 f"group.create_task(task.step({hanging}, hang, {hanging}, begun))",
-                f"group.create_task(task.step({failing}, act_after, begun, {failing}, 1))",
+                f"group.create_task(task.step({failing}, act_after, begun, {failing}, {self.certain_failures}))",
             ]
             body = ["begun = asyncio.Event()", *_under("async with asyncio.TaskGroup() as group:", starts)]
         handling = [_NOTE_ERROR, *self.outage(scope)]
@@ -171,7 +175,14 @@ class _Writer:
         return f"{scope.branch}{letter}{next(self.numbers)}{scope.indexes}"
 
     def block(self, scope: _Scope) -> Lines:
-        return [line for _ in range(self.random.randint(1, 2)) for line in self.statement(scope)]
+        lines = self.piece(scope)
+        for _ in range(self.random.randint(1, 2)):
+            lines += self.statement(scope) + self.piece(scope)
+        return lines
+
+    def piece(self, scope: _Scope) -> Lines:
+        """Generates no statement, or one that emits a piece."""
+        return [f"emit({_literal(self.name(scope, 'o'))})"] if self.has_output and self.chance(0.5) else []
 
     def statement(self, scope: _Scope) -> Lines:
         self.statements += 1
@@ -270,7 +281,7 @@ class _Writer:
                 return f"raise ValueError({_literal(self.name(scope, 'e'))})"
             case 1 | 2:
                 return self.await_ + self.child(scope, fails=True)
-        return self.await_ + self.step(self.name(scope, "s"), 1)
+        return self.await_ + self.step(self.name(scope, "s"), self.certain_failures)
 
     def try_except(self, scope: _Scope) -> Lines:
         guarded = scope.inner(is_guarded=True)

@@ -1,7 +1,9 @@
 """The functions that a generated program calls. Each program has its own ledger, with these entries::
 
+    begun     an attempt of a program with output has begun
     effect    a step's function or a child was called; the note is NAME#NUMBER
     received  the handler got that step's result or error, or the value of a signal
+    limited   a step's function was refused as by a 429; the note is its name
     ended     the program returned or raised; the note describes the error
 
 A step's call number advances only when the handler has received the call's outcome. A call that is lost in a
@@ -25,6 +27,7 @@ from weakref import WeakKeyDictionary
 from tests.support.apps.ledger import Ledger
 
 _LARGE = 100_000
+_LIMITED_SHARE = 0.1
 
 _semaphores: WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakKeyDictionary()
 """The semaphore of each event loop. Programs share it, as a worker's tasks share a module's global."""
@@ -73,10 +76,16 @@ def answers(signal: str) -> list[str]:
 
 
 class World:
-    """The outside world as one task sees it. I/O takes a random time of up to three times ``pause_s``."""
+    """The outside world as one task sees it. I/O takes a random time of up to three times ``pause_s``.
 
-    def __init__(self, ledger: str | Path, task_id: str, pause_s: float) -> None:
-        self._path, self._task_id, self._pause_s = ledger, task_id, pause_s
+    ``refusal`` creates the error of a 429, which some steps that emit raise between their pieces.
+    """
+
+    def __init__(
+        self, ledger: str | Path, task_id: str, pause_s: float, refusal: Callable[[], Exception] | None = None
+    ) -> None:
+        self._path, self._task_id, self._pause_s, self._refusal = ledger, task_id, pause_s, refusal
+        self._emit: Callable[[str], None] | None = None
 
     def run(
         self, source: str, task: Any, child: Callable[..., Any], failure: type[Exception], signal: type
@@ -97,6 +106,8 @@ class World:
             "hang": self.hang,
             "download": self.download,
             "io": self.io,
+            "emit": task.emit,
+            "let_steps_emit": partial(self._let_steps_emit, task.emit),
             "shared": _shared_semaphore() if is_async else None,
             "let_stranger_in": partial(_let_stranger_in, 20 * self._pause_s),
             "Outage": Outage,
@@ -124,16 +135,21 @@ class World:
         """The function of a step, which raises in its first ``failures`` calls."""
         number = self._begin(name)
         time.sleep(random.random() * self._pause_s)
+        self._continue(name, number)
         return _outcome(name, number, failures, error)
 
     async def act_async(self, name: str, failures: int = 0, error: type[Exception] = Declined) -> str:
         number = self._begin(name)
         await self.io()
+        self._continue(name, number)
         return _outcome(name, number, failures, error)
 
     async def act_after(self, event: asyncio.Event, name: str, failures: int) -> str:
+        """A step beside `hang`. It gets no 429, after which the attempt would wait for that step."""
         await event.wait()
-        return await self.act_async(name, failures)
+        number = self._begin(name)
+        await self.io()
+        return _outcome(name, number, failures, Declined)
 
     async def hang(self, name: str, begun: asyncio.Event) -> None:
         """The function of a step that ends only if it is cancelled."""
@@ -147,17 +163,34 @@ class World:
 
     async def work(self, name: str, fails: bool) -> str:
         """The function of a child task, which raises ValueError if ``fails`` is set."""
-        return await self.act_async(name, int(fails), ValueError)
+        own = World(self._path, self._task_id, self._pause_s)  # it adds nothing to the parent's output
+        return await own.act_async(name, int(fails), ValueError)
 
     async def io(self) -> None:
         for _ in range(random.randrange(4)):
             await asyncio.sleep(random.random() * self._pause_s)
 
+    def _let_steps_emit(self, emit: Callable[[str], None]) -> None:
+        self._emit = emit
+        self.write("begun", "")
+
     def _begin(self, name: str) -> int:
         received = {entry.note for entry in Ledger(self._path).entries("received")}
         number = next(number for number in count(1) if f"{name}#{number}" not in received)
         self.write("effect", f"{name}#{number}")
+        if self._emit:
+            self._emit(f"{name}#{number}.1")
         return number
+
+    def _continue(self, name: str, number: int) -> None:
+        """Emits the second piece of a step, or raises the error of a 429, at most once for each name."""
+        if not self._emit:
+            return
+        if self._refusal and random.random() < _LIMITED_SHARE:
+            if name not in (entry.note for entry in Ledger(self._path).entries("limited")):
+                self.write("limited", name)
+                raise self._refusal()
+        self._emit(f"{name}#{number}.2")
 
     def write(self, what: str, note: str) -> None:
         with closing(Ledger(self._path)) as ledger:
