@@ -29,11 +29,11 @@ async def agent(task):
     yield "drafted"
     await task.sleep("review", 0.02)
     await asyncio.gather(task.step("left", say, task, "left"), task.step("right", say, task, "right"))
-    for n in range(task.cursor or 0, 4):
+    for n in range(4):
         yield f"row {n}"
         await asyncio.sleep(0.01)
         die_once_after(task, f"row {n}")
-        task.cursor = n + 1
+        await task.step(f"row {n}", int)
     yield "done"
 
 def say_sync(task, name):
@@ -46,11 +46,11 @@ def agent_sync(task):
     task.sleep("review", 0.02)
     for name in ("left", "right"):
         task.step(name, say_sync, task, name)
-    for n in range(task.cursor or 0, 4):
+    for n in range(4):
         yield f"row {n}"
         time.sleep(0.01)
         die_once_after(task, f"row {n}")
-        task.cursor = n + 1
+        task.step(f"row {n}", int)
     yield "done"
 """
 
