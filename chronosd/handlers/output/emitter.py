@@ -7,6 +7,7 @@ import threading
 from collections.abc import Mapping
 from typing import Any, Final, NoReturn, Protocol
 
+from chronosd.broker.tasks.steps import OUTPUT_NOTE
 from chronosd.errors import SkipRetry
 from chronosd.handlers.outcome import Outcome, Sleeping
 from chronosd.handlers.output.attempt import Output, Schedule
@@ -47,14 +48,12 @@ class Caller(Protocol):
 
 
 class Emitter:
-    """Connects one attempt's steps, waits and cursor to its `Output`, which most tasks never need.
-
-    The arguments ``fields`` and ``schedule`` are those of `Output`.
-    """
+    """Connects one attempt's steps, waits and cursor to its `Output`, which most tasks never need."""
 
     def __init__(self, attempt: Attempt, fields: Mapping[str, bytes], schedule: Schedule | None) -> None:
         self._attempt, self._fields, self._schedule = attempt, fields, schedule
-        self.output: Output | None = None
+        self.output = Output(fields, schedule) if OUTPUT_NOTE in fields else None
+        """It exists at once if the last attempt may have left pieces to withdraw."""
         self._cursor_users: set[tuple[str, ...]] = set()
         """The nested steps that have used the cursor; the empty tuple stands for plain code."""
         self._thread, self._opening = threading.get_ident(), threading.Lock()

@@ -40,8 +40,10 @@ class Rig:
         row, self._rows = self._rows, self._rows + 1
         now_ns = time.monotonic_ns()
         self.board.claim(row, b"1-%d" % row, 0, now_ns)
+        stored = fields.pop("stored", None)
         message = Message("id", "k", "q", payload, **{"retention": 60, **fields})
         run = Run(row, b"1-%d" % row, 0, message, handler, 0, now_ns, now_ns)
+        run.stored = stored
         self.executor.start(run)
         return run
 

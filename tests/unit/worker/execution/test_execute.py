@@ -17,6 +17,7 @@ from chronosd.handlers.loading.load import make_handler
 from chronosd.handlers.outcome import SUCCEEDED, Failed, Outcome, Postponed, Rejected, Succeeded
 from chronosd.ipc.board import Board, Cell, RowState
 from chronosd.task import Task
+from chronosd.worker.execution import durable
 from chronosd.worker.execution.run import Cancelled, Run
 from tests.support.rigs.executor import SLOTS, Rig
 from tests.support.waiting import LONG_S, wait_until
@@ -34,6 +35,23 @@ def on_a_loop(board: Board, test: Callable[[Rig], Awaitable[None]], limit: int =
         await test(Rig(board, limit))
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+def test_a_run_has_started_before_it_reads_a_long_output(board: Board, monkeypatch, is_async: bool) -> None:
+    """The supervisor requeues the unstarted runs of a blocked worker, each time that it reads the output."""
+    states = []
+    monkeypatch.setattr(
+        durable, "open_if_needed", lambda *_: states.extend(row.state for row in board.read())
+    )
+
+    async def nothing(task: Task[Any]) -> None: ...
+
+    async def test(rig: Rig) -> None:
+        assert await rig.of(nothing if is_async else lambda task: None, stored={"out:0": b""}) == SUCCEEDED
+
+    on_a_loop(board, test)
+    assert states == [RowState.RUNNING]
 
 
 def test_what_an_async_handler_returns_is_its_result(board: Board) -> None:
