@@ -572,9 +572,8 @@ def narrator(task):
 
 
 async def pager(task):
-    for page in range(task.cursor or 0, 3):
-        yield page
-        task.cursor = page + 1
+    for page in range(3):
+        await task.step(f"page:{page}", task.emit, page)
 
 
 def fallback(task):

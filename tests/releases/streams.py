@@ -38,7 +38,7 @@ def leave_unprocessed(project, client, inspector, expected):
 
 
 def _emit(client, inspector, expected):
-    """A sleeper with plain pieces and those of a step, and a completed loop with a cursor."""
+    """A sleeper with plain pieces and those of a step, and a completed loop, which had a cursor in 4.0.0."""
     put_task(client, inspector, "narrator", "narrator")
     put_task(client, inspector, "pager", "pager", state=State.COMPLETED)
     assert_stored(client, "narrator", "out:0", "!output")
