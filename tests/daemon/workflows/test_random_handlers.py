@@ -33,7 +33,7 @@ PROGRAMS_PER_KILL = 10
 
 @pytest.fixture
 def check(request):
-    """Compares ``count`` programs from the seed ``first``, unless the options choose others. Returns how many."""
+    """Compares ``count`` programs from the seed ``first``, or as the options say. Returns how many."""
 
     def check(comparison, *, first, count, **options):
         chosen = request.config.getoption("--program-seed")

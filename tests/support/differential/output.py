@@ -82,7 +82,9 @@ class OutputComparison(Comparison):
         task_id, reader = run.task.id, self._readers[run.task.id]
         if random.random() < 0.3:
             reader.read()
-        may_cancel = run.program.seed % 4 == 0 and not may_hang(run.program) and task_id not in self._cancelled
+        may_cancel = (
+            run.program.seed % 4 == 0 and not may_hang(run.program) and task_id not in self._cancelled
+        )
         if may_cancel and reader.pieces and random.random() < 0.3:
             self._cancelled.add(task_id)
             self.client.cancel(run.task)

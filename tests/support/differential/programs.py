@@ -115,9 +115,10 @@ class _Writer:
         body = [self.await_ + self.step(self.name(scope, "s"), 1)]
         if self.is_async:
             hanging, failing, *_ = (_literal(self.name(branch, "s")) for branch in self.fork(scope).values())
+            failures = self.certain_failures
             starts = [
                 f"group.create_task(task.step({hanging}, hang, {hanging}, begun))",
-                f"group.create_task(task.step({failing}, act_after, begun, {failing}, {self.certain_failures}))",
+                f"group.create_task(task.step({failing}, act_after, begun, {failing}, {failures}))",
             ]
             body = ["begun = asyncio.Event()", *_under("async with asyncio.TaskGroup() as group:", starts)]
         handling = [_NOTE_ERROR, *self.outage(scope)]
