@@ -91,7 +91,22 @@ class _Writer:
             forms += [self.outage, self.outage_in_except]
         if self.is_async:
             forms += [self.quotes, self.quotes, self.shared_semaphore]
+        if self.is_async and self.has_output:
+            forms += [self.agents, self.agents]
         return self.random.choice(forms)(scope)
+
+    def agents(self, scope: _Scope) -> Lines:
+        """Generates branches that emit after a step, which may fail. The last branch then gets a 429."""
+        *others, (last, busy) = self.fork(scope).items()
+        bodies = {last: [self.noted(self.step(self.name(busy, letter), 0)) for letter in ("s", "s", "busy")]}
+        for function, branch in others:
+            asking = [self.noted(self.step(self.name(branch, "s"), self.random.choice((0, 1, 9))))]
+            bodies[function] = [
+                *_under("try:", asking),
+                *_under("except Exception as error:", [_NOTE_ERROR]),
+                f"emit({_literal(self.name(branch, 'o'))})",
+            ]
+        return [*self.branches(bodies), *self.joined([*bodies], is_group=self.chance(0.5))]
 
     def large_result(self, scope: _Scope) -> Lines:
         name = _literal(self.name(scope, "s"))
@@ -348,7 +363,8 @@ class _Writer:
         }
 
     def caught_block(self, scope: _Scope) -> Lines:
-        return _under("try:", self.block(scope)) + _under("except Exception as error:", [_NOTE_ERROR])
+        lines = _under("try:", self.block(scope)) + _under("except Exception as error:", [_NOTE_ERROR])
+        return lines + self.piece(scope)
 
     def gather_calls(self, scope: _Scope) -> Lines:
         """Generates a ``gather`` whose arguments are direct calls of steps and waits."""

@@ -186,7 +186,7 @@ class World:
         """Emits the second piece of a step, or raises the error of a 429, at most once for each name."""
         if not self._emit:
             return
-        is_drawn = self._refusal is not None and random.random() < _LIMITED_SHARE
+        is_drawn = self._refusal is not None and ("busy" in name or random.random() < _LIMITED_SHARE)
         if is_drawn and name not in (entry.note for entry in Ledger(self._path).entries("limited")):
             self.write("limited", name)
             raise self._refusal()
