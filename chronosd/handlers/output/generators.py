@@ -1,13 +1,16 @@
 """Runs a handler that is a generator function."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from functools import cache
 from typing import Any
 
 from chronosd.handlers.signature import is_async_handler, piece_type
 from chronosd.task import running_task
 
 
-def emitting(func: Any, generate: Callable[..., Any]) -> Callable[..., Any]:
+def emitting(
+    func: Any, generate: Callable[..., Any], local_names: Mapping[str, Any] | None = None
+) -> Callable[..., Any]:
     """Returns a function that runs a generator function to its end, in the current task.
 
     Each ``yield`` acts as a call of `chronosd.Task.emit` in its place. So an error of ``emit`` is raised
@@ -16,14 +19,15 @@ def emitting(func: Any, generate: Callable[..., Any]) -> Callable[..., Any]:
     Args:
         func: the generator function, whose annotation has the type of the pieces.
         generate: ``func``, or a function that calls it.
+        local_names: further names for string annotations.
     """
-    wanted = piece_type(func)
+    wanted = cache(lambda: piece_type(func, local_names))  # Django's tasks get its error only when they run
 
     def open_output() -> Callable[[Any], None]:
         task = running_task.get()
         assert task is not None, "only attempts call the handlers"
         steps = task._open()
-        steps.open_output().piece_type = wanted
+        steps.open_output().piece_type = wanted()
         return steps.emit
 
     def call(*args: Any, **kwargs: Any) -> Any:

@@ -428,11 +428,8 @@ def test_an_awaitable_that_nobody_awaited_is_no_success(board: Board) -> None:
     on_a_loop(board, test)
 
 
-def test_a_generator_behind_a_wrapper_runs_or_is_no_success(board: Board) -> None:
-    ran = []
-
+def test_a_generator_behind_a_wrapper_is_no_success(board: Board) -> None:
     def work() -> Any:
-        ran.append("work")
         yield
 
     async def async_work() -> Any:
@@ -442,13 +439,10 @@ def test_a_generator_behind_a_wrapper_runs_or_is_no_success(board: Board) -> Non
         return async_work()
 
     async def test(rig: Rig) -> None:
-        for func in (lambda task: async_work(), async_wrapper):
+        for func in (lambda task: work(), lambda task: async_work(), async_wrapper):
             outcome = await rig.of(func, retention=0)
             assert isinstance(outcome, Rejected)
-            assert "async generator, which has not run" in outcome.error
-        for _ in range(2):
-            await rig.of(lambda task: work(), retention=0)
-        assert ran == ["work", "work"]
+            assert "generator or iterator, which has not run" in outcome.error
         assert await rig.of(lambda task: (object() for _ in "unused"), retention=0) is SUCCEEDED
 
     on_a_loop(board, test)
