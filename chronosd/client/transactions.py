@@ -80,6 +80,9 @@ class Transactions(Protocol):
         ``is_known`` says that Redis has an ended task with this id.
         """
 
+    def release_connections(self) -> None:
+        """Closes the calling thread's database connections, except those in a transaction."""
+
     def is_awaited_in_transaction(self) -> bool:
         """Whether the thread that has the calling coroutine's database connections is in a transaction."""
 

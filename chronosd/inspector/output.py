@@ -1,15 +1,11 @@
-"""Masks, formats and follows a task's output, for ``chronosd task show`` and the console's task page."""
+"""Masks and formats a task's output, for ``chronosd task show`` and the console's task page."""
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from itertools import groupby
-from math import inf
-from time import monotonic
 from typing import Any
 
-from chronosd.broker.admin.facts import TaskDetails, decoded_pieces
-from chronosd.broker.tasks.output import Position
-from chronosd.client.core import Core
+from chronosd.broker.admin.facts import TaskDetails
 from chronosd.config.command_line import command
 from chronosd.config.passwords import VALUE_MASK
 from chronosd.task import State
@@ -107,19 +103,3 @@ def output_end(task: TaskDetails) -> str:
         command("task show", task.queue, task.id, follow=True),
     )
     return f"[about {omitted} omitted; `{follow}` prints all]\n{text[start:]}"
-
-
-def follow_output(core: Core, task: TaskDetails) -> Iterator[tuple[Any, ...] | None]:
-    """Yields a task's pieces in batches until it has succeeded, and None when its output starts again.
-
-    Raises TaskFailed, TaskNotFound, MessageError and BrokerError, as `chronosd.Stream` does.
-    """
-    follower, position, is_last = core.follower(task.id, task.queue, None), Position(), False
-    while not is_last:
-        _, pieces, is_last = core.drive(follower.next_batch(position, monotonic(), inf))
-        if pieces is None:
-            position = Position()
-            yield None
-        elif pieces:
-            position = pieces[-1][1]
-            yield decoded_pieces(raw for raw, _ in pieces)

@@ -1,10 +1,13 @@
 """Prints a task's output for ``chronosd task show``, and follows it for ``--follow``."""
 
+from typing import Any
+
 import click
 
 from chronosd.cli.toolkit.output import note, shown_lines
+from chronosd.client.stream import Stream
 from chronosd.inspector.inspector import Inspector, TaskDetails
-from chronosd.inspector.output import OutputMask, follow_output, output_end, output_text
+from chronosd.inspector.output import OutputMask, output_end, output_text
 
 
 def print_output(task: TaskDetails) -> None:
@@ -14,15 +17,19 @@ def print_output(task: TaskDetails) -> None:
 
 
 def follow(inspector: Inspector, task: TaskDetails, *, reveal: bool) -> None:
-    """Prints all output of a task as it arrives. Raises the errors of `follow_output`."""
+    """Prints all output of a task as it arrives. Raises the errors of `Stream`."""
     mask, is_in_line, is_whole = OutputMask(), False, False
+
+    def restart() -> None:
+        nonlocal mask, is_in_line
+        click.echo(nl=is_in_line)
+        note("chronosd: the task has withdrawn the output above; its output starts again")
+        mask, is_in_line = OutputMask(), False
+
+    stream = Stream[Any](inspector.core, task.id, task.queue, None, None, on_restart=restart)
     try:
-        for pieces in follow_output(inspector.core, task):
-            if pieces is None:
-                click.echo(nl=is_in_line)
-                note("chronosd: the task has withdrawn the output above; its output starts again")
-                mask, is_in_line = OutputMask(), False
-            elif text := output_text(pieces if reveal else mask.add(pieces), is_in_line=is_in_line):
+        for pieces in stream._by_batch():
+            if text := output_text(pieces if reveal else mask.add(pieces), is_in_line=is_in_line):
                 is_in_line = not text.endswith("\n")
                 click.echo(_escaped(text), nl=False)
         is_whole = True

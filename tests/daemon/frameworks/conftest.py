@@ -46,9 +46,9 @@ class Project:
         return ended.stdout + ended.stderr
 
     def serve(self, *words, cwd=None):
-        """Starts a web server that prints its address. Returns a client for it."""
+        """Starts a web server that prints its address. Returns a client for it, and sets ``server``."""
         log = self.daemon.directory / "web.log"
-        server = subprocess.Popen(
+        self.server = server = subprocess.Popen(
             [sys.executable, "-u", *words],
             cwd=cwd or self.daemon.directory,
             env=self.daemon.environment,

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from asgiref.sync import SyncToAsync, sync_to_async
 
 from chronosd.contrib.django.connections import is_awaited_in_transaction as is_awaited_in_transaction
+from chronosd.contrib.django.connections import release_connections as release_connections
 from chronosd.contrib.django.transactions.enqueue_by_alias import (
     enqueue_in_transaction as enqueue_in_transaction,
 )
