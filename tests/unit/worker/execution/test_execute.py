@@ -438,8 +438,11 @@ def test_a_generator_behind_a_wrapper_is_no_success(board: Board) -> None:
     async def async_wrapper(task: Task[Any]) -> Any:
         return async_work()
 
+    def annotated(task: Task[Any]) -> Iterator[str]:
+        return map(str, work())
+
     async def test(rig: Rig) -> None:
-        for func in (lambda task: work(), lambda task: async_work(), async_wrapper):
+        for func in (lambda task: work(), lambda task: async_work(), async_wrapper, annotated):
             outcome = await rig.of(func, retention=0)
             assert isinstance(outcome, Rejected)
             assert "generator or iterator, which has not run" in outcome.error
