@@ -4,12 +4,13 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import combinations, islice
 from pathlib import Path
 from typing import Any
 
-from chronosd import Client, State
+from chronosd import Client, SignalTooLate, State
 from tests.support.apps.ledger import Entry, Ledger
 from tests.support.differential import jobs
 from tests.support.differential.blocking import run_blocking
@@ -183,8 +184,10 @@ class Comparison:
             run.unsent = [(name, value) for value in answers(name)]
         for _ in range(random.randint(1, 2)):
             if run.unsent:
-                name, value = run.unsent.pop(0)
-                self.client.signal(run.task, name, value, append="queued" in name)
+                name, value = run.unsent[0]
+                with suppress(SignalTooLate):  # after a cancellation, the task may yet be resumed
+                    self.client.signal(run.task, name, value, append="queued" in name)
+                    del run.unsent[0]
 
 
 def _error(entries: list[Entry]) -> str:

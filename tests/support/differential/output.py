@@ -6,6 +6,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 
 from chronosd import Inspector, ResultTimeout, State, Stream, TaskFailed, TaskNotResumable
+from chronosd.inspector import Cancellation
 from tests.support.apps.ledger import Entry, Ledger
 from tests.support.differential.cancelling import may_hang
 from tests.support.differential.comparison import (
@@ -87,7 +88,8 @@ class OutputComparison(Comparison):
         )
         if may_cancel and reader.pieces and random.random() < 0.3:
             self._cancelled.add(task_id)
-            self.client.cancel(run.task)
+            if self.client.cancel(run.task) is Cancellation.REMOVED:
+                return "is deleted"
         end = super()._advance(run)
         is_stopped = task_id in self._cancelled and task_id not in self._resumed
         if end and is_stopped and self.client.status(run.task).state is State.ARCHIVED:
