@@ -106,6 +106,8 @@ class Comparison:
     """The pids of killed workers. A call that was in flight in one of them may be repeated."""
     after_program: Callable[[int], None] = lambda ended: None
     """A callback after each program, which gets the number of programs that have ended."""
+    has_keys: bool = False
+    """Whether each task has a key of its own, so that its 429 holds no other task."""
     patience_s: float = LONG_S
     """If no program ends for this long, the running ones count as endless, and no more are started."""
 
@@ -156,7 +158,9 @@ class Comparison:
         ledger = Ledger(self.directory / f"{program.seed}.ledger")
         handler = jobs.run_async if program.is_async else jobs.run_sync
         call = handler.bind(str(ledger.path), program.source, self.child_queue)
-        return Run(program, ledger, self.client.enqueue(call, queue=self.queue, max_retry=self.max_retry))
+        key = str(program.seed) if self.has_keys else None
+        task = self.client.enqueue(call, queue=self.queue, max_retry=self.max_retry, key=key)
+        return Run(program, ledger, task)
 
     def _advance(self, run: Run) -> str:
         """Returns how the task has ended. If it has not, this may send a signal, and returns ""."""

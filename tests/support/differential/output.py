@@ -67,6 +67,7 @@ class OutputComparison(Comparison):
     """
 
     inspector: Inspector
+    has_keys: bool = True
     compared: int = 0
     """The number of programs whose output was compared."""
     _readers: dict[str, _Reader] = field(default_factory=dict)
