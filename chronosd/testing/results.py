@@ -18,6 +18,7 @@ from chronosd.broker.workflows.status import (
 )
 from chronosd.broker.workflows.status_from_record import Reading
 from chronosd.client.follower import Batch, batch_of
+from chronosd.client.results import removed
 from chronosd.client.status import (
     TaskStatus,
     WorkflowId,
@@ -71,6 +72,7 @@ class RecordedResults:
             if result := self._result_in_workflow(derived):
                 return value_of(derived.id, result, type_)
             raise derived.why_no_result()
+        self.raise_if_removed(task, queue, None)
         record = self._tasks.find(task, queue)
         task_id, state, error = record.id, state_of(record), last_error(record)
         if isinstance(record.outcome, Succeeded):
@@ -82,12 +84,20 @@ class RecordedResults:
         if state is None:
             raise TaskNotFound(f"task {task_id!r} failed, and was deleted because of `discard`: {error}")
         if state is State.ARCHIVED:
-            raise TaskFailed(f"task {task_id!r} failed: {error}", task_id=task_id, error=error)
+            problem, is_cancelled = f"task {task_id!r} failed: {error}", record._ended_by == CANCELLED
+            raise TaskFailed(problem, task_id=task_id, error=error, is_cancelled=is_cancelled)
         text = f"task {task_id!r} has not finished" + (f"; its last error is {error}" if error else "")
         if self._has_clock() and 0 < (due_in_s := record._due_at - time.time()) < math.inf:
             text += f"; it is due in {span(due_in_s)}, so call the clock's `advance`"
         cause = record.exception if isinstance(record.exception, Exception) else None
         raise ResultTimeout(text, task_id=task_id, state=state, error=error) from cause
+
+    def raise_if_removed(self, task: WorkflowId, queue: str | None, kind: str | None) -> None:
+        """Raises TaskRemoved if a cancellation has deleted the task, and it matches ``kind``."""
+        task_id, queue = target_of(task, queue)
+        record = self._tasks.removed.get(task_id)
+        if record and queue in (None, record.queue) and kind in (None, record.kind):
+            raise removed(task_id)
 
     def seen(self, task: WorkflowId, queue: str | None) -> tuple[State | None, Progress]:
         """Returns a task's state and progress for ``watch``, which yields just once on a recording client."""
@@ -136,10 +146,12 @@ class RecordedFollower:
     kind: str | None
     result: Callable[[], object]
     """Raises the error of a task that has not succeeded."""
+    outage: None = None
 
     def next_batch(self, position: Position, heard_at: float, until: float) -> Attempts[Batch]:
         status = self.results.status(self.task, self.queue, None, self.kind)
         if status.state is None:
+            self.results.raise_if_removed(self.task, self.queue, self.kind)
             raise TaskNotFound(f"no task {status.id!r} was enqueued and kept")
         head, pages = stored_output(self.results.fields(self.task, self.queue))
         batch = batch_of(status.id, status.state, position, head, pages[position.page :])

@@ -4,6 +4,7 @@
 --          then per task: entry, id, unique lock key ('' = none), error, and its follow-ups (see follow.lua)
 -- Returns  the lost entries, which were no longer pending; their tasks are unchanged
 --#include acknowledge
+--#include cancelled_task
 --#include follow
 --#include orphans
 --#include owns
@@ -22,8 +23,11 @@ while i <= #ARGV do
     if mine then
       carry(ARGV[i + 4] ~= '0' and prefix .. id)
       orphan_children(prefix .. id)
+      local is_cancelled = error == 'cancelled' and redis.call('HEXISTS', prefix .. id, 'cancel') == 1
+      local msg = is_cancelled and redis.call('HGET', prefix .. id, 'msg')
       redis.call('DEL', prefix .. id)
       note_loss(stream, id, error)
+      if msg then note_cancellation(prefix, id, msg) end
     end
   else
     lost[#lost + 1] = entry

@@ -80,10 +80,11 @@ class DerivedStatus:
                 f"{name} has finished, but its result was not kept; give {whose} a `retention`,"
                 " and check the server's memory and `janitor.max_completed`"
             )
-        task_id, error, is_dead_letter = self.failure
+        task_id, error, is_dead_letter, is_cancelled = self.failure
         where = "" if task_id == self.id else f" at task {task_id!r}"
         error_type = TaskFailed if is_dead_letter else TaskRemoved
-        return error_type(f"{name} failed{where}: {error}", task_id=task_id, error=error)
+        message = f"{name} failed{where}: {error}"
+        return error_type(message, task_id=task_id, error=error, is_cancelled=is_cancelled)
 
     def _not_enqueued(self, name: str, hint: str) -> ChronosError:
         if self.failure:

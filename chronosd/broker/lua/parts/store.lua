@@ -17,7 +17,7 @@ local function store(call, key, id, msg, state, location, score, trace, sets)
   end
   if type(added) == 'table' then return added end
   if sets then
-    call('DEL', key)
+    call('DEL', key, string.sub(key, 1, -#id - 3) .. 'cancelled:' .. id) -- see cancelled_task.lua
     for _, set in ipairs(sets) do
       if set ~= location then redis.pcall('ZREM', set, id) end
     end

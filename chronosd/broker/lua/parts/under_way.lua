@@ -7,6 +7,10 @@ local function has_step_field(key)
   return false
 end
 
+local function has_output(key)
+  return string.find(redis.call('HGET', key, 'step:\31!output') or '', '"pieces":[1-9]') ~= nil -- see tasks/output.py
+end
+
 -- Whether a task belongs to a child of Task.run (see is_in_child in workflows/decisions.py), or has stored steps.
 -- `steps` is the task's hash field of that name.
 local function is_under_way(key, id, steps)

@@ -157,7 +157,7 @@ def test_on_dead_letter_reports_the_cancellation_once(flow, method):
 
 def test_the_message_says_that_the_task_can_be_resumed():
     words = cancellation_in_words(Cancellation.REMOVED, 2, is_archived=True)
-    assert words == "cancelled, and archived with their steps; run them again to resume"
+    assert words == "cancelled, and archived with their steps and output; run them again to resume"
 
 
 CLEANS_UP = STEP | {ASLEEP_NOTE: b'{"cleans_up":true,"at":[],"around":[],"results":1}\n'}
