@@ -3,6 +3,7 @@
 import asyncio
 import sqlite3
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
@@ -17,8 +18,12 @@ from chronosd import (
     Inspector,
     State,
     TaskIdConflict,
+    TaskRemoved,
 )
 from chronosd.broker.commands import BATCH
+from chronosd.broker.tasks.maintenance import trim
+from chronosd.broker.tasks.output import Head
+from chronosd.broker.tasks.steps import OUTPUT_NOTE
 from chronosd.cli.main import main
 from chronosd.client.draft import TaskInfo
 from chronosd.client.outbox.relay import Relay
@@ -27,7 +32,7 @@ from chronosd.contrib.outbox import Outbox
 from tests.support.processes import paused
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.tls import CERTIFICATE, TlsEnd
-from tests.support.waiting import LONG_S, PROMPT_S
+from tests.support.waiting import LONG_S, PROMPT_S, wait_until
 
 
 @pytest.fixture
@@ -199,6 +204,41 @@ def test_coroutines_that_enqueue_to_other_queues_do_not_wait_for_a_silent_node(
     pid = cluster.primaries[0].server.pid
     assert pid is not None
     asyncio.run(enqueue(pid))
+
+
+def test_a_stream_waits_while_its_slot_moves(cluster: Cluster, client: Client, namespace: str) -> None:
+    source, target, _ = cluster.primaries
+    task = client.enqueue("k", {}, queue=cluster.queue_on(source, 7))
+    key = client.core.namespace.queue(task.queue).task(task.id)
+    source.redis.hset(key, "state", int(State.COMPLETED))
+
+    def refusals() -> int:
+        return sum(one["count"] for one in source.redis.info("errorstats").values())
+
+    cluster.begin_move(key, target)
+    with Client(cluster.url, namespace=namespace, timeout=0.2) as reader, ThreadPoolExecutor() as threads:
+        before = refusals()
+        pieces = threads.submit(list, reader.stream(task, timeout=LONG_S))
+        try:
+            wait_until(lambda: refusals() > before + 20 or pieces.done(), what="more than one timeout")
+        finally:
+            cluster.move_slot(key, target)
+            cluster.move_slot(key, source)
+        assert pieces.result(LONG_S) == []
+
+
+def test_cancelled_tasks_are_marked_and_expire(cluster: Cluster, client: Client, queues: list[str]) -> None:
+    for name in queues:
+        redis = cluster.primary_of(name).redis
+        queue = client.core.namespace.queue(name)
+        client.cancel(client.enqueue("k", {}, queue=name, task_id="a"))
+        with pytest.raises(TaskRemoved):
+            client.result("a", queue=name)
+        task = client.enqueue("k", {}, queue=name, task_id="a", retention="5m")
+        redis.hset(queue.task("a"), mapping={"sid": "", "steps": 1, OUTPUT_NOTE: Head(1, 1).encode()})
+        client.cancel(task)
+        redis.zadd(queue.expiring, dict.fromkeys(redis.zrange(queue.expiring, 0, -1), 0))
+        assert client.core.dispatcher.runner.run(trim(queue, State.ARCHIVED, None, 0)).aged == 1
 
 
 def test_a_cluster_is_reached_over_tls(tmp_path: Path) -> None:
