@@ -28,25 +28,25 @@ CANCELLED = 'event: end\ndata: "cancelled"\n\n'
 ARCHIVED = 'event: end\ndata: "archived"\n\n'
 
 
-@handler("runs")
+@handler("stop:runs")
 async def runs():
     yield "Hello"
     await asyncio.Event().wait()
 
 
-@handler("retries")
+@handler("stop:retries")
 async def retries():
     yield "Hello"
     raise RetryIn("1h", charge=False)
 
 
-@handler("fails")
+@handler("stop:fails")
 async def fails():
     yield "Hello"
     raise SkipRetry("cancelled")
 
 
-@handler("sleeps")
+@handler("stop:sleeps")
 async def sleeps():
     yield "Hello"
     await current_task().sleep("nap", "1h")
@@ -57,7 +57,7 @@ async def undo(error):
         raise SkipRetry(error)
 
 
-@handler("cleans_up")
+@handler("stop:cleans_up")
 async def cleans_up(error: str = ""):
     task = current_task()
     task.emit("Hello")
@@ -68,7 +68,7 @@ async def cleans_up(error: str = ""):
         raise
 
 
-@handler("streams_in_step")
+@handler("stop:streams_in_step")
 async def streams_in_step():
     async def talk():
         task.emit("Hello")
@@ -82,7 +82,7 @@ async def streams_in_step():
         raise
 
 
-@handler("parent")
+@handler("stop:parent")
 def parent(kind: str):
     task = current_task()
     try:
@@ -128,11 +128,11 @@ def end_retentions(client, redis):
 @pytest.mark.parametrize(
     ("kind", "state", "is_deleted"),
     [
-        ("runs", State.ACTIVE, True),
-        ("retries", State.RETRY, True),
-        ("cleans_up", State.RETRY, True),
-        ("streams_in_step", State.ACTIVE, True),
-        ("sleeps", State.RETRY, False),
+        ("stop:runs", State.ACTIVE, True),
+        ("stop:retries", State.RETRY, True),
+        ("stop:cleans_up", State.RETRY, True),
+        ("stop:streams_in_step", State.ACTIVE, True),
+        ("stop:sleeps", State.RETRY, False),
     ],
 )
 def test_a_stopped_answer_stays_for_its_retention_or_until_it_is_resumed(
@@ -149,8 +149,8 @@ def test_a_stopped_answer_stays_for_its_retention_or_until_it_is_resumed(
 
 
 def test_a_failure_is_no_cancellation_whatever_its_text(worker, client, redis):
-    failed = client.enqueue("fails", retention="5m")
-    unclean = client.enqueue("cleans_up", {"error": "cancelled"}, retention="5m")
+    failed = client.enqueue("stop:fails", retention="5m")
+    unclean = client.enqueue("stop:cleans_up", {"error": "cancelled"}, retention="5m")
     stop(client, unclean.id, State.RETRY)
     for task in (failed, unclean):
         assert not failure(client, task.id).is_cancelled
@@ -158,7 +158,7 @@ def test_a_failure_is_no_cancellation_whatever_its_text(worker, client, redis):
     assert end_retentions(client, redis) == []
 
 
-@pytest.mark.parametrize(("kind", "state"), [("runs", State.ACTIVE), ("retries", State.RETRY)])
+@pytest.mark.parametrize(("kind", "state"), [("stop:runs", State.ACTIVE), ("stop:retries", State.RETRY)])
 def test_a_stopped_answer_with_discard_ends_as_cancelled(worker, client, kind, state):
     task = client.enqueue(kind, discard=True)
     stop(client, task.id, state)
@@ -170,7 +170,7 @@ def test_a_stopped_answer_with_discard_ends_as_cancelled(worker, client, kind, s
 def test_a_workflow_tells_a_cancellation_from_a_failure(worker, client, redis, discard):
     stopped, failed = (
         client.enqueue_chain(Chain().then(kind, discard=discard, retention="5m"))
-        for kind in ("runs", "fails")
+        for kind in ("stop:runs", "stop:fails")
     )
     stop(client, f"{stopped.id}:0", State.ACTIVE)
     assert failure(client, stopped.id).is_cancelled
@@ -179,16 +179,18 @@ def test_a_workflow_tells_a_cancellation_from_a_failure(worker, client, redis, d
 
 
 def test_the_reader_of_a_later_task_learns_that_its_chain_was_stopped(worker, client):
-    stopped, failed = (client.enqueue_chain(Chain().then(kind).then("runs")) for kind in ("runs", "fails"))
+    stopped, failed = (
+        client.enqueue_chain(Chain().then(kind).then("stop:runs")) for kind in ("stop:runs", "stop:fails")
+    )
     stop(client, f"{stopped.id}:0", State.ACTIVE)
     assert [*client.stream(f"{stopped.id}:1", timeout=LONG_S).sse()][-1] == CANCELLED
     assert [*client.stream(f"{failed.id}:1", timeout=LONG_S).sse()][-1] == ARCHIVED
 
 
 def test_a_parent_tells_a_cancelled_child_from_a_failed_one_also_in_a_replay(worker, client):
-    failed = client.enqueue("parent", {"kind": "fails"}, retention="5m")
+    failed = client.enqueue("stop:parent", {"kind": "stop:fails"}, retention="5m")
     assert client.result(failed, timeout=LONG_S) is False
-    stopped = client.enqueue("parent", {"kind": "runs"}, retention="5m")
+    stopped = client.enqueue("stop:parent", {"kind": "stop:runs"}, retention="5m")
     (child,) = wait_until(lambda: [task.id for task in client.unfinished(key="child")])
     stop(client, child, State.ACTIVE)
     assert client.result(stopped, timeout=LONG_S) is True
@@ -241,7 +243,7 @@ def test_a_browser_stops_an_answer_and_shows_it_again_after_a_reload(worker, cli
             self.send_header("Content-Type", content_type)
             self.end_headers()
 
-    task = client.enqueue("retries")
+    task = client.enqueue("stop:retries")
     wait_until(lambda: client.status(task).state is State.RETRY)
     with ThreadingHTTPServer(("127.0.0.1", 0), Views) as server, ExitStack() as stack:
         serving = threading.Thread(target=server.serve_forever, args=(0.05,))

@@ -143,7 +143,7 @@ def test_a_cancelled_sleeper_is_archived_unless_it_has_discard(kind, discard):
     client = sleeping_client()
     task = client.enqueue(kind, discard=discard)
     assert client.cancel(task) is Cancellation.REMOVED
-    with pytest.raises(TaskNotFound if discard else TaskFailed, match="no task" if discard else "cancelled"):
+    with pytest.raises(TaskNotFound if discard else TaskFailed, match="cancelled"):
         client.result(task)
     statuses = [client.status(record.id) for record in client.enqueued]
     archived = (not discard) + (kind == "child")
