@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from chronosd import AsyncClient, Chain, Client, Group, ResultTimeout, State, TaskFailed, TaskNotFound
+from chronosd import AsyncClient, Chain, Client, Group, ResultTimeout, State, TaskFailed, TaskRemoved
 from chronosd.broker.commands import redis_command, send, send_all
 from chronosd.broker.connection import tracking
 from chronosd.broker.keys import Namespace
@@ -108,12 +108,12 @@ def wait(request, threads):
     return wait
 
 
-@pytest.mark.parametrize("error", [None, TaskFailed, TaskNotFound])
+@pytest.mark.parametrize("error", [None, TaskFailed, TaskRemoved])
 def test_the_end_of_a_task_wakes_its_waiter(client, only_push, wait, error):
     only_push(client)
     waiting = wait(client, task := client.enqueue("job"))
     with promptly():
-        if error is TaskNotFound:
+        if error is TaskRemoved:
             client.cancel(task)
         else:
             end(client, task, State.ARCHIVED if error else State.COMPLETED)
