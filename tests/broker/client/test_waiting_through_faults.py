@@ -116,6 +116,16 @@ def test_a_stream_that_begins_during_an_outage_waits(proxy, namespace, task, fin
         assert pieces.result(LONG_S) == [7]
 
 
+def test_a_stream_reports_an_outage_that_lasts_until_its_timeout(proxy, namespace, task, redis):
+    redis.hset(f"{namespace}:{{default}}:t:{task.id}", mapping=FINISHED | {Field.STATE: int(State.ACTIVE)})
+    with Client(proxy.url, namespace=namespace, timeout=2) as client:
+        pieces = iter(client.stream(task, timeout=0.1))
+        assert next(pieces) == 7
+        proxy.mode = "refuse"
+        with pytest.raises(BrokerUnavailable):
+            next(pieces)
+
+
 def test_a_stream_that_never_reaches_its_server_gives_up(proxy, monkeypatch):
     proxy.mode = "refuse"
     monkeypatch.setattr(stream, "_QUIET_S", 0.0)
