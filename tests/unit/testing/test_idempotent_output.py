@@ -69,3 +69,14 @@ def test_the_order_of_concurrent_branches_is_no_difference():
         await asyncio.gather(after_a_step(), plain())
 
     assert_idempotent(answer)
+
+
+@pytest.mark.parametrize("period", [2, 3, 4])
+@pytest.mark.parametrize("rare", [["0.03 s"], []], ids=["content", "number"])
+def test_pieces_that_vary_now_and_then_are_no_difference(period, rare):
+    calls = count(1)
+
+    def answer(task):
+        task.step("model", lambda: [*map(task.emit, ["0.02 s"] if next(calls) % period else rare)])
+
+    assert_idempotent(answer)
