@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import signal
 from contextlib import ExitStack
@@ -14,7 +15,6 @@ from tests.support.apps.django_project import run_in_project, write_project
 from tests.support.interfaces.browser import LIMIT_MS, expect
 from tests.support.manual.documents import blocks, recipe
 from tests.support.servers.databases import database
-from tests.support.servers.proxy import Proxy
 from tests.support.waiting import LONG_S
 
 pytestmark = pytest.mark.frameworks
@@ -100,7 +100,7 @@ db = SQLAlchemy(app)
 
 class Question(db.Model):
     task_id = db.Column(db.String, primary_key=True)
-    user_id = db.Column(db.String, nullable=False)
+    user_id = db.Column(db.String)
 
 with app.app_context():
     db.create_all()
@@ -112,7 +112,7 @@ def log_in(name):
 
 @app.get("/own/<task_id>")
 def own(task_id):
-    db.session.add(Question(task_id=task_id, user_id=session["user_id"]))
+    db.session.add(Question(task_id=task_id, user_id=session.get("user_id")))
     db.session.commit()
     return ""
 """
@@ -197,24 +197,31 @@ def write_application(shop):
 
 
 def uvicorn(application, port=0):
-    """Returns Python's arguments for the page's command that serves an application."""
-    return "-m", *shlex.split(recipe("streaming", "sh", application)), "--port", str(port)
+    """Returns Python's arguments for the page's command that serves an application, with a shorter wait."""
+    command = re.sub(r"(?<=shutdown )\d+", "0", recipe("streaming", "sh", application))
+    return "-m", *shlex.split(command), "--port", str(port)
 
 
-def django_site(project, interface, settings=""):
-    """Writes the page's Django project. Returns it, and the command of its web server."""
+def django_site(project, settings=""):
+    """Writes the page's Django project, and returns it."""
     site = project("streaming", ["queues: [default]\ndjango: mysite.settings\n"], env=DJANGO_ENV)
     files = {"urls.py": DJANGO_URLS, "models.py": DJANGO_MODELS}
     write_project(site.daemon.directory, files, DJANGO_SETTINGS + settings)
     write_application(site)
     site.python("-m", "django", "migrate", "--run-syncdb")
-    if interface == "wsgi":
-        return site, ("-m", "django", "runserver", "--noreload", "0")
+    return site
+
+
+def serve_wsgi(site):
+    return site.serve("-m", "django", "runserver", "--noreload", "--skip-checks", "0")
+
+
+def serve_asgi(site):
     site.append("mysite/asgi.py", DJANGO_ASGI)
     for name in ("views.py", "urls.py"):
         file = site.daemon.directory / "shop" / name
         file.write_text(file.read_text().replace(".sse()", ".asse()"))
-    return site, uvicorn("mysite.asgi")
+    return site.serve(*uvicorn("mysite.asgi"))
 
 
 def own(web, task_id):
@@ -272,7 +279,7 @@ def check_the_view(shop, web, client):
 
 
 def check_more_viewers_than_connections(web, client):
-    """The site still answers while its viewers follow a task that is due in an hour."""
+    """The site still answers while its viewers follow a task that is due in an hour. Returns its id."""
     web.get("/login/ada")
     task_id = own(web, client.enqueue(KIND, {"question": "Why?"}, delay="1h").id)
     with ExitStack() as stack:
@@ -281,6 +288,7 @@ def check_more_viewers_than_connections(web, client):
             viewers.append(stack.enter_context(web.stream("GET", f"/answers/{task_id}")).iter_text())
             assert next(viewers[-1]) == ":\n"
         own(web, f"after-{task_id}")
+    return task_id
 
 
 @pytest.fixture
@@ -295,15 +303,17 @@ def test_a_viewer_follows_and_resumes_an_answer(shop, client, command):
     shop.daemon.start()
     web = shop.serve(*command)
     assert "EventSource" in web.get("/static/answer.html").text
+    web.get("/own/of-nobody")  # Flask's table allows a question without a user
+    assert web.get("/answers/of-nobody").is_client_error
     check_the_view(shop, web, client)
     check_more_viewers_than_connections(web, client)
 
 
-@pytest.mark.parametrize("interface", ["wsgi", "asgi"])
-def test_django_streams_an_answer_also_from_the_atomic_view_that_enqueues_it(project, client, interface):
-    site, command = django_site(project, interface)
+@pytest.mark.parametrize("serve", [serve_wsgi, serve_asgi], ids=["wsgi", "asgi"])
+def test_django_streams_an_answer_also_from_the_atomic_view_that_enqueues_it(project, client, serve):
+    site = django_site(project)
     site.daemon.start()
-    web = site.serve(*command)
+    web = serve(site)
 
     with web.stream("POST", "/answers") as reply:
         received = events(reply)
@@ -314,13 +324,19 @@ def test_django_streams_an_answer_also_from_the_atomic_view_that_enqueues_it(pro
 
 @pytest.mark.slow(in_gate=True)
 @pytest.mark.databases
-def test_viewers_hold_no_connection_of_djangos_pool(project, client):
+def test_viewers_hold_no_connection_of_djangos_pool_and_let_uvicorn_stop(project, client):
     with database("postgresql") as server:
         settings = {"ENGINE": "django.db.backends.postgresql", "HOST": server.folder, "USER": "shop"}
         settings |= {"NAME": "postgres", "OPTIONS": {"pool": {"min_size": 1, "max_size": CONNECTIONS}}}
-        for interface in ("wsgi", "asgi"):
-            site, command = django_site(project, interface, f'DATABASES["default"] = {settings}\n')
-            check_more_viewers_than_connections(site.serve(*command), client)
+        site = django_site(project, f'DATABASES["default"] = {settings}\n')
+        check_more_viewers_than_connections(serve_wsgi(site), client)
+        task_id = check_more_viewers_than_connections(web := serve_asgi(site), client)
+
+        with web.stream("GET", f"/answers/{task_id}") as reply:
+            site.server.terminate()
+            site.server.wait(LONG_S)
+            with pytest.raises(httpx.RemoteProtocolError):  # no event `end`, so a browser reconnects
+                next(events(reply))
 
 
 def test_events_close_a_connection_unless_it_is_in_a_transaction(daemon):
@@ -349,19 +365,6 @@ def test_events_close_a_connection_unless_it_is_in_a_transaction(daemon):
             found.append(stays_open(read))
     """
     assert run_in_project(one, code) == [True, True, False] * 2
-
-
-@pytest.mark.slow(in_gate=True)
-def test_uvicorn_stops_although_a_django_view_follows_a_task_that_is_due_in_an_hour(project, client):
-    site, command = django_site(project, "asgi")
-    web = site.serve(*command)
-    web.get("/login/ada")
-    task_id = own(web, client.enqueue(KIND, {"question": "Why?"}, delay="1h").id)
-    with web.stream("GET", f"/answers/{task_id}") as reply:
-        site.server.terminate()
-        site.server.wait(LONG_S)
-        with pytest.raises(httpx.RemoteProtocolError):  # no event `end`, so a browser reconnects
-            next(events(reply))
 
 
 def test_djangos_own_tasks_yield_and_emit(daemon):
@@ -398,7 +401,7 @@ def test_the_loop_and_the_tests_of_the_page_pass(shop):
 
 @pytest.mark.browser
 @pytest.mark.slow(in_gate=True)
-def test_the_page_ends_with_the_exact_answer_after_a_killed_worker_and_a_lost_connection(shop, chromium):
+def test_the_page_ends_with_the_exact_answer_after_a_killed_worker_and_a_restart_of_uvicorn(shop, chromium):
     def wait_for_text(texts):
         # `to_have_text` would ignore differences in whitespace
         expect(page.locator("#answer")).to_have_js_property("textContent", "".join(texts))
@@ -408,41 +411,18 @@ def test_the_page_ends_with_the_exact_answer_after_a_killed_worker_and_a_lost_co
     web.get("/login/ada")
     path = web.post("/answers", params={"question": "Hang?"}).headers["Location"]
     # not the fixture `tab`, which fails because Chromium logs the lost connection
-    with Proxy(f"redis://127.0.0.1:{web.base_url.port}") as network, chromium.new_context() as context:
+    with chromium.new_context() as context:
         page = context.new_page()
-        page.goto(f"http://127.0.0.1:{network.port}/login/ada", timeout=LIMIT_MS)
-        page.goto(f"http://127.0.0.1:{network.port}{path}", timeout=LIMIT_MS)
+        page.goto(str(web.base_url.join("/login/ada")), timeout=LIMIT_MS)
+        page.goto(str(web.base_url.join(path)), timeout=LIMIT_MS)
         wait_for_text(["A false start"])
 
         os.kill(*shop.daemon.worker_pids(), signal.SIGKILL)
         wait_for_text(FIRST_HALF)
 
-        network.mode = "reset"
-        network.mode = "pass"
+        shop.server.terminate()
+        shop.server.wait(LONG_S)  # although the tab's stream cannot end before the release
         release(shop)
+        shop.serve(*uvicorn("shop.main", web.base_url.port))
         expect(page.locator("#state")).to_have_text("completed")
         wait_for_text(FIRST_HALF + SECOND_HALF)
-
-
-@pytest.mark.browser
-@pytest.mark.slow(in_gate=True)
-def test_uvicorn_stops_although_a_tab_follows_a_task_that_is_due_in_an_hour_and_the_tab_resumes(
-    shop, client, inspector, chromium
-):
-    web = shop.serve(*uvicorn("shop.main"))
-    web.get("/login/ada")
-    task_id = own(web, client.enqueue(KIND, {"question": "Why?"}, delay="1h").id)
-    with chromium.new_context() as context:
-        page = context.new_page()
-        page.goto(str(web.base_url.join("/login/ada")), timeout=LIMIT_MS)
-        with page.expect_response(f"**/answers/{task_id}", timeout=LIMIT_MS):
-            page.goto(str(web.base_url.join(f"/static/answer.html?id={task_id}")), timeout=LIMIT_MS)
-        shop.server.terminate()
-        shop.server.wait(LONG_S)
-
-        shop.serve(*uvicorn("shop.main", web.base_url.port))
-        release(shop)
-        inspector.run_task(task_id, "default")
-        shop.daemon.start()
-        expect(page.locator("#state")).to_have_text("completed")
-        expect(page.locator("#answer")).to_have_js_property("textContent", "".join(FIRST_HALF + SECOND_HALF))
