@@ -15,8 +15,7 @@ from chronosd.task import running_task
 
 _WITHOUT_CONTEXT: Final = (
     "task.emit was called during a step, in a thread or callback that lacks the handler's context, so a"
-    " replay of the step could lose the piece; run the function with contextvars.copy_context().run, and"
-    " rerun the task with --from-start"
+    " replay of the step could lose the piece; run the function with contextvars.copy_context().run"
 )
 _AFTER_CURSOR: Final = (
     "a piece of output follows a use of task.cursor, so a resumed loop could lose or repeat it; use one step"
@@ -29,14 +28,13 @@ class Attempt(Protocol):
     """The part of `chronosd.handlers.durable.suspension.Suspension` that an `Emitter` needs."""
 
     root: asyncio.Task[Any] | None
-    refusal: SkipRetry | None
 
     @property
     def is_ending(self) -> bool: ...
     @property
     def is_working(self) -> bool: ...
     def enclosing_steps(self) -> tuple[str, ...]: ...
-    def refuse(self, name: str, refusal: SkipRetry) -> NoReturn: ...
+    def refuse_running(self, name: str, refusal: SkipRetry) -> NoReturn: ...
 
 
 class Caller(Protocol):
@@ -73,9 +71,7 @@ class Emitter:
         steps = attempt.enclosing_steps()
         is_beside_step = not steps and attempt.is_working
         if is_beside_step and self._lacks_context():
-            # This overrides a wait or a postponement, after which the step would be replayed.
-            attempt.refusal = attempt.refusal or SkipRetry(_WITHOUT_CONTEXT)
-            attempt.refuse("emit", attempt.refusal)
+            attempt.refuse_running("emit", SkipRetry(_WITHOUT_CONTEXT))
         if not steps:  # a running step may store its result however the attempt ends, so it keeps each piece
             if attempt.is_ending:  # as in a `finally` block that a wait has left
                 return

@@ -72,6 +72,7 @@ def test_an_update_keeps_descriptions_and_order_and_follows_the_code():
             f"{step_errors.MAX_ERRORS:,}, or {step_errors.MAX_ERRORS_BYTES >> 20} MiB",
         ),
         ("(see [streaming](streaming.md))", f"{attempt.MAX_BYTES >> 20} MiB"),
+        ("piece of output", f"{attempt.MAX_PIECE_BYTES >> 20} MiB"),
         ("with all arguments", f"{workflow_drafts.MAX_BYTES >> 20} MiB"),
         ("members of a group", f"{workflows.MAX_MEMBERS:,}"),
         ("rest of the chain, with their keys)", f"{workflow.MAX_CARRIED >> 20} MiB"),

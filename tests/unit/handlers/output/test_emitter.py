@@ -104,6 +104,24 @@ def test_a_callback_during_a_step_must_have_its_context(handler):
     assert_refused(run(handler), "contextvars.copy_context()")
 
 
+@pytest.mark.parametrize("is_async", [True, False])
+def test_a_rerun_calls_a_step_again_whose_callback_was_refused(is_async):
+    async def build(task):
+        await call_back(task, contextvars.copy_context() if is_fixed else None)
+
+    async def async_handler(task):
+        await task.step("build", build, task)
+
+    def sync_handler(task):
+        task.step("build", lambda: asyncio.run(build(task)))
+
+    task, is_fixed = Followed(async_handler if is_async else sync_handler), False
+    for _ in range(2):
+        assert_refused(task.one(), "contextvars.copy_context()")
+    is_fixed = True
+    assert task.to_the_end() == (["line"], 0)
+
+
 def test_a_callback_with_the_context_of_its_step_keeps_its_pieces():
     async def handler(task):
         await task.step("build", lambda: call_back(task, contextvars.copy_context()))
