@@ -33,6 +33,8 @@ class Attempt(Protocol):
     def is_ending(self) -> bool: ...
     @property
     def is_working(self) -> bool: ...
+    @property
+    def is_in_running_step(self) -> bool: ...
     def enclosing_steps(self) -> tuple[str, ...]: ...
     def refuse_running(self, name: str, refusal: SkipRetry) -> NoReturn: ...
 
@@ -72,7 +74,8 @@ class Emitter:
         is_beside_step = not steps and attempt.is_working
         if is_beside_step and self._lacks_context():
             attempt.refuse_running("emit", SkipRetry(_WITHOUT_CONTEXT))
-        if not steps:  # a running step may store its result however the attempt ends, so it keeps each piece
+        # A running step may store its result however the attempt ends, so it keeps each piece.
+        if not attempt.is_in_running_step:
             if attempt.is_ending:  # as in a `finally` block that a wait has left
                 return
             caller.check_running()

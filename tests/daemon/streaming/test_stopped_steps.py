@@ -6,7 +6,7 @@ from chronosd import State, TaskFailed
 from tests.support.waiting import LONG_S, wait_until
 
 HANDLERS = """
-import asyncio, time
+import asyncio, threading, time
 from chronosd import Chain, Interrupted, SkipRetry
 
 def child(task): ...
@@ -24,6 +24,24 @@ async def answer_after(task):
         await task.step("answer", endless, task)
     except asyncio.CancelledError:
         await task.step("save", task.emit, "saved")
+        raise
+
+def outlives(task, is_cancelled, has_ended):
+    try:
+        task.emit("half")
+        is_cancelled.wait()
+        task.emit("late")
+    finally:
+        has_ended.set()
+
+async def in_a_thread(task):
+    is_cancelled, has_ended = threading.Event(), threading.Event()
+    try:
+        await task.step("answer", asyncio.to_thread, outlives, task, is_cancelled, has_ended)
+    except asyncio.CancelledError:
+        await task.step("save", task.emit, "saved")
+        is_cancelled.set()
+        await asyncio.to_thread(has_ended.wait)
         raise
 
 def charge(task):
@@ -66,6 +84,7 @@ def unsaved(task):
 OUTPUTS = {
     ("answer_after", "a subtask"): ["half", "saved"],
     ("answer_after", "an approval"): ["half", "saved"],
+    ("in_a_thread", None): ["half", "saved"],
     ("order", None): ["half", "charged", "refunded receipt"],
     ("saved", "until_stopped"): ["half", "saved"],
     ("unsaved", None): ["half"],

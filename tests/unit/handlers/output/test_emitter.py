@@ -4,6 +4,7 @@ import asyncio
 import contextvars
 import threading
 from contextlib import suppress
+from functools import partial
 
 import pytest
 
@@ -58,6 +59,17 @@ def test_a_step_stays_whole_if_it_outlasts_a_failed_handler():
     task, branches = Followed(handler), []
     asyncio.run(first_attempt())
     assert task.to_the_end()[0] == [*range(20)]
+
+
+def test_a_thread_that_outlives_its_step_emits_nothing_after_the_handlers_end():
+    def start(task):
+        late.append(partial(contextvars.copy_context().run, task.emit, "late"))
+        emits(task, "half", fails=True)
+
+    task, late = Followed(lambda task: task.step("answer", start, task)), []
+    assert isinstance(task.one(), Failed)
+    late[0]()
+    assert task.seen == ["half"]
 
 
 # -- callbacks without the step's context ------------------------------------------------------------
