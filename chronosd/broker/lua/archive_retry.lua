@@ -25,5 +25,5 @@ if not msg or is_stale(key, id, seen) or redis.call('ZREM', retry, id) == 0 then
 local lock = lock_of(msg, prefix)
 if lock then unlock(lock, id, prefix) end
 redis.call('HSET', key, 'cancel', IN_WAIT)
-archive(archived, key, id, 'cancelled')
+archive(archived, key, id, 'cancelled', true) -- it must outlast its retention, because storing the copy may fail
 return remember({ 'archived', '', '' })
