@@ -18,10 +18,10 @@ from chronosd.broker.workflows.status import (
 )
 from chronosd.broker.workflows.status_from_record import Reading
 from chronosd.client.follower import Batch, batch_of
-from chronosd.client.results import removed
 from chronosd.client.status import (
     TaskStatus,
     WorkflowId,
+    removed,
     status_from_derived,
     target_of,
     value_of,
