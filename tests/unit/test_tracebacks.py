@@ -14,9 +14,25 @@ import pytest
 from chronosd.handlers.frames import MAX_STACK
 from chronosd.handlers.outcome import stack_of
 from chronosd.log import terminal
-from chronosd.tracebacks import fit_traceback, fold_libraries, is_application_file, library_of
+from chronosd.tracebacks import (
+    application_packages,
+    fit_traceback,
+    fold_libraries,
+    is_application_file,
+    library_of,
+)
 from tests.support.daemons.daemon import ROOT
 from tests.support.waiting import LONG_S
+
+
+@pytest.fixture(autouse=True)
+def _without_handlers():
+    """Forgets the packages, such as ``shop``, whose handlers earlier tests have loaded."""
+    earlier = set(application_packages)
+    application_packages.clear()
+    yield
+    application_packages.update(earlier)
+
 
 ORMS = {
     "django": """
