@@ -47,7 +47,7 @@ NEVER = float("inf")
 
 PERMANENT = {"queues", "kinds", "daemons", "actions", "schedules", "sched", "flow"}
 """Keys that belong to no task. ``sched`` and ``flow`` hold the schedule and the limits of the file."""
-EXPIRING = {"call", "daemon", "stopped", "followed", "pdedup", "probe", "outcome", "latest"}
+EXPIRING = {"call", "daemon", "stopped", "followed", "pdedup", "probe", "outcome", "latest", "cancelled"}
 EMPTY = {"stream", "follow_ups"}
 
 now = time.monotonic_ns
