@@ -5,7 +5,8 @@ from contextlib import suppress
 
 import pytest
 
-from chronosd import RetryIn
+from chronosd import RetryIn, SubtaskFailed
+from chronosd.broker.tasks.steps import Wait
 from tests.unit.handlers.output.test_attempt import Followed, emits
 
 
@@ -60,3 +61,22 @@ def test_a_failed_step_that_is_called_again_emits_before_the_rest_of_its_branch(
     task = Followed(handler)
     task.one()
     assert task.to_the_end()[0] == ["answer", "footer"]
+
+
+def test_a_step_whose_child_has_failed_emits_before_the_rest_of_its_branch():
+    async def handler(task):
+        def delegate():
+            task.emit("delegating")
+            raise SubtaskFailed("the child has failed")
+
+        async def branch():
+            with suppress(SubtaskFailed):
+                await task.step("delegate", delegate)
+            await task.step("report", emits, task, "report")
+
+        await asyncio.gather(branch())
+        await task.sleep("pause", 1)
+
+    task = Followed(handler)
+    task.fields["step:child"] = Wait(child="id", failed_id="id", error="no").encode()
+    assert task.to_the_end()[0] == ["delegating", "report"]
