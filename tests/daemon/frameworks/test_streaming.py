@@ -303,8 +303,8 @@ def test_a_viewer_follows_and_resumes_an_answer(shop, client, command):
     shop.daemon.start()
     web = shop.serve(*command)
     assert "EventSource" in web.get("/static/answer.html").text
-    web.get("/own/of-nobody")  # Flask's table allows a question without a user
-    assert web.get("/answers/of-nobody").is_client_error
+    web.get("/own/unowned")  # Flask's table allows a question without a user
+    assert web.get("/answers/unowned").is_client_error
     check_the_view(shop, web, client)
     check_more_viewers_than_connections(web, client)
 
