@@ -50,9 +50,15 @@ class Caller(Protocol):
 class Emitter:
     """Connects one attempt's steps, waits and cursor to its `Output`, which most tasks never need."""
 
-    def __init__(self, attempt: Attempt, fields: Mapping[str, bytes], schedule: Schedule | None) -> None:
-        self._attempt, self._fields, self._schedule = attempt, fields, schedule
-        self.output = Output(fields, schedule) if OUTPUT_NOTE in fields else None
+    def __init__(
+        self,
+        attempt: Attempt,
+        fields: Mapping[str, bytes],
+        schedule: Schedule | None,
+        calls: Mapping[str, int],
+    ) -> None:
+        self._attempt, self._fields, self._schedule, self._calls = attempt, fields, schedule, calls
+        self.output = Output(fields, schedule, calls) if OUTPUT_NOTE in fields else None
         """It exists at once if the last attempt may have left pieces to withdraw."""
         self._cursor_users: set[tuple[str, ...]] = set()
         """The nested steps that have used the cursor; the empty tuple stands for plain code."""
@@ -64,7 +70,7 @@ class Emitter:
         """Returns the task's output, and creates it if necessary."""
         with self._opening:
             if self.output is None:
-                self.output = Output(self._fields, self._schedule)
+                self.output = Output(self._fields, self._schedule, self._calls)
             return self.output
 
     def emit(self, value: Any, caller: Caller, max_payload: int) -> None:
@@ -106,12 +112,16 @@ class Emitter:
         if self.output is not None:
             self.output.note_call(step)
 
-    def note_end(self, step: str, *, has_result: bool) -> None:
+    def note_end(self, step: str, *, has_result: bool, has_failed: bool) -> None:
         """Notes that a step or wait has returned or raised. Call this outside the step."""
         if self.output is None:
             return
         outer = self._attempt.enclosing_steps()
-        if not self._attempt.is_ending or (outer and has_result):  # the outer step may yet store its result
+        if self._attempt.is_ending and not (outer and has_result):  # an outer step may yet store its result
+            return
+        if has_result and has_failed:
+            self.output.note_earlier_error((*outer, step))
+        else:
             self.output.note_end((*outer, step), has_result=has_result)
 
     def end(self, outcome: Outcome | None) -> None:

@@ -213,7 +213,7 @@ class _Writer:
 
     def compound(self, scope: _Scope) -> Lines:
         forms = [self.try_except] * 3 + [self.try_finally, self.with_, self.loop, self.retry, self.outer_step]
-        forms.append(self.messages)
+        forms += [self.messages, *[self.retried_outer_step] * self.has_output]
         if self.is_async:
             forms += [self.gather_calls, self.gather_errors, self.join, self.join, self.failing_fork]
         return self.random.choice(forms)(scope)
@@ -349,6 +349,18 @@ class _Writer:
         function = f"part{next(self.numbers)}"
         definition = self.function(function, self.block(scope.inner(may_return=True)))
         return [*definition, self.noted(f"task.step({_literal(self.name(scope, 'p'))}, {function})")]
+
+    def retried_outer_step(self, scope: _Scope) -> Lines:
+        """Generates a loop that calls an outer step until it succeeds. Its inner steps have new names."""
+        index, function = f"i{next(self.numbers)}", f"part{next(self.numbers)}"
+        inner = scope.inner(indexes=f"{scope.indexes}:{{{index}}}", may_return=False)
+        body = [self.noted(self.step(self.name(inner, "s"), 0)) for _ in range(self.random.randint(1, 2))]
+        failure = f"raise ValueError({_literal(self.name(inner, 'e'))})"
+        body += _under(f"if {index} < {self.random.randint(1, 3)}:", [failure])
+        call = self.noted(f"task.step({_literal(self.name(scope, 'p'))}, {function})")
+        trying = _under("try:", [call, "break"])
+        trying += _under("except Exception as error:", [_NOTE_ERROR, *self.block(inner)])
+        return [*self.function(function, body), *_under(f"for {index} in range(3):", trying)]
 
     def fork(self, scope: _Scope) -> dict[str, _Scope]:
         """The scopes of two or three branches, by the names of their functions."""

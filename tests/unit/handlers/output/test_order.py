@@ -4,10 +4,12 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
 
 from chronosd import RetryIn, SubtaskFailed
 from chronosd.broker.tasks.steps import Wait
-from tests.unit.handlers.output.test_attempt import Followed, emits
+from tests.unit.handlers.output.test_attempt import KILLS, Followed, emits
 
 
 def asks_twice(task, *, failures):
@@ -80,3 +82,99 @@ def test_a_step_whose_child_has_failed_emits_before_the_rest_of_its_branch():
     task = Followed(handler)
     task.fields["step:child"] = Wait(child="id", failed_id="id", error="no").encode()
     assert task.to_the_end()[0] == ["delegating", "report"]
+
+
+# -- outer steps that a loop tries again -------------------------------------------------------------
+
+TRIES = 3
+PARTS = st.recursive(
+    st.sampled_from([("emit",), ("doomed",), ("fail", 1), ("fail", 2), ("fail", TRIES)]),
+    lambda inner: st.tuples(st.sampled_from(["step", "retry"]), st.lists(inner, max_size=4)),
+    max_leaves=10,
+)
+
+
+def perform(task, parts, path="", tried=0):
+    """Runs parts. ``("fail", n)`` raises in the first ``n`` tries of the innermost loop."""
+    for n, (what, *inner) in enumerate(parts):
+        name = f"{path}/{n}@{tried}"
+        if what == "emit":
+            task.emit(name)
+        elif what == "doomed":  # only a step that has failed may have the same name in the next try
+            with suppress(OSError):
+                task.step(f"{path}/{n}", emits, task, name, fails=True)
+        elif what == "fail" and tried < inner[0]:
+            raise OSError(name)
+        elif what == "step":
+            task.step(name, perform, task, *inner, name, tried)
+        elif what == "retry":
+            for number in range(TRIES):
+                with suppress(OSError):
+                    task.step(name, perform, task, *inner, name, number)
+                    break
+                task.emit(f"{name} has failed {number}")
+
+
+class Uninterrupted:
+    """A task without replays. As the manual says, a step's new call withdraws the step's own pieces."""
+
+    def __init__(self):
+        self.pieces, self._running = [], [""]
+
+    def emit(self, piece):
+        self.pieces.append((self._running[-1], piece))
+
+    def step(self, name, function, *args, **options):
+        self.pieces = [(step, piece) for step, piece in self.pieces if step != name]
+        self._running.append(name)
+        try:
+            function(*args, **options)
+        finally:
+            self._running.pop()
+
+
+ASKS = ("step", [("emit",)])
+
+
+@settings(deadline=None)
+@example([("emit",), ASKS, ("fail", 1), ASKS], [], True)
+@example([ASKS, ("fail", 1), ASKS, ("fail", 2), ASKS, ("fail", TRIES)], [], True)
+@example([ASKS, ("fail", 1), ASKS, ("fail", 2), ASKS], [9], False)
+@given(st.lists(PARTS, max_size=5), KILLS, st.booleans())
+def test_inner_steps_keep_their_places_among_the_tries_of_an_outer_step(inner, kills, restarts):
+    def handler(task):
+        emits(task, *["new"] * (task.attempt - 1) * restarts)
+        perform(task, [("retry", inner)])
+        task.sleep("pause", 1)
+        task.sleep("another pause", 1)
+
+    perform(expected := Uninterrupted(), [("retry", inner)])
+    followed = Followed(handler)
+    for writes in kills:
+        followed.killed_after(writes)
+    pieces = [piece for piece in followed.to_the_end()[0] if piece != "new"]
+    assert pieces == [piece for _, piece in expected.pieces]
+
+
+def test_a_retry_drops_the_pieces_of_a_try_that_it_no_longer_needs():
+    def handler(task):
+        def turn(number):
+            task.step(f"ask {number}", emits, task, f"answer {number}")
+            emits(task, fails=task.attempt == 1)
+
+        emits(task, *["new"] * (task.attempt == 3))
+        errors = []
+        for number in range(2):
+            try:
+                task.step("turn", turn, number)
+                break
+            except OSError as error:
+                errors.append(error)
+        else:
+            raise RetryIn(0) from ExceptionGroup("both", errors)
+        task.sleep("pause", 1)
+
+    followed = Followed(handler)
+    followed.one()
+    assert followed.seen == ["answer 0", "answer 1"]
+    assert followed.to_the_end()[0] == ["new", "answer 0"]
