@@ -4,7 +4,6 @@ import random
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import combinations, islice
 from pathlib import Path
@@ -87,6 +86,7 @@ class Run:
     sent: set[str] = field(default_factory=set)
     unsent: list[tuple[str, str]] = field(default_factory=list)
     """The names and values of the signal messages that are still to be sent."""
+    is_cancelled: bool = False
 
 
 @dataclass(slots=True)
@@ -144,15 +144,20 @@ class Comparison:
             self.pause()
 
     def _behaviour(self, entries: list[Entry], end: str) -> Behaviour:
-        """Builds a program's `Behaviour` from its ledger entries, and from how its task has ended.
+        """Builds a program's `Behaviour` from its ledger entries, and from how its task has ended."""
+        if end != NEVER_ENDS and (own := self._until_killed_error(entries)):
+            entries, end = own, _error(own)
+        return Behaviour(_effects(entries, self.killed), end)
 
-        If a worker was killed just after the program had raised, that error counts as the end. The effects of
-        the retry, which calls the failed step again, are ignored.
+    def _until_killed_error(self, entries: list[Entry]) -> list[Entry]:
+        """Returns the entries up to an error that the program has raised in a killed worker, if any.
+
+        That error counts as the end. The retry, which calls the failed step again, is ignored.
         """
         for index, entry in enumerate(entries):
-            if entry.what == "ended" and entry.note and entry.pid in self.killed and end != NEVER_ENDS:
-                return Behaviour(_effects(entries[:index], self.killed), f"raises {entry.note}")
-        return Behaviour(_effects(entries, self.killed), end)
+            if entry.what == "ended" and entry.note and entry.pid in self.killed:
+                return entries[: index + 1]
+        return []
 
     def _start(self, program: Program) -> Run:
         ledger = Ledger(self.directory / f"{program.seed}.ledger")
@@ -176,22 +181,26 @@ class Comparison:
     def _send_signal(self, run: Run) -> None:
         """Sends a few values of a signal that the program has asked for.
 
-        Signals are sent one at a time, so that a task which fails to wake for one of its waits never ends.
+        Signals are sent one at a time, so that a task which fails to wake for one of its waits never ends. A
+        cancelled program gets all at once, because it may have left a wait for good.
         """
         entries = run.ledger.entries()
         received = {entry.note for entry in entries if entry.what == "received"}
         asked = {note.removesuffix("?#1") for note in received if note.endswith("?#1")}
         single = [name for name in run.sent if "queued" not in name]  # a loop may wait for others in between
-        if asked - run.sent and received.issuperset(map(answer, single)) and not run.unsent:
+        is_answered = received.issuperset(map(answer, single)) and not run.unsent
+        if asked - run.sent and (is_answered or run.is_cancelled):
             name = random.choice([*asked - run.sent])
             run.sent.add(name)
-            run.unsent = [(name, value) for value in answers(name)]
+            run.unsent += [(name, value) for value in answers(name)]
         for _ in range(random.randint(1, 2)):
             if run.unsent:
                 name, value = run.unsent[0]
-                with suppress(SignalTooLate):  # after a cancellation, the task may yet be resumed
+                try:
                     self.client.signal(run.task, name, value, append="queued" in name)
                     del run.unsent[0]
+                except SignalTooLate:  # after a cancellation, the task may yet be resumed
+                    run.unsent.sort(key=lambda message, late=name: message[0] == late)
 
 
 def _error(entries: list[Entry]) -> str:

@@ -10,6 +10,7 @@ from chronosd.inspector import Cancellation
 from tests.support.apps.ledger import Entry, Ledger
 from tests.support.differential.cancelling import may_hang
 from tests.support.differential.comparison import (
+    NEVER_ENDS,
     Behaviour,
     Comparison,
     Run,
@@ -71,7 +72,6 @@ class OutputComparison(Comparison):
     compared: int = 0
     """The number of programs whose output was compared."""
     _readers: dict[str, _Reader] = field(default_factory=dict)
-    _cancelled: set[str] = field(default_factory=set)
     _resumed: set[str] = field(default_factory=set)
 
     def _start(self, program: Program) -> Run:
@@ -84,15 +84,13 @@ class OutputComparison(Comparison):
         task_id, reader = run.task.id, self._readers[run.task.id]
         if random.random() < 0.3:
             reader.read()
-        may_cancel = (
-            run.program.seed % 4 == 0 and not may_hang(run.program) and task_id not in self._cancelled
-        )
+        may_cancel = run.program.seed % 4 == 0 and not may_hang(run.program) and not run.is_cancelled
         if may_cancel and reader.pieces and random.random() < 0.3:
-            self._cancelled.add(task_id)
+            run.is_cancelled = True
             if self.client.cancel(run.task) is Cancellation.REMOVED:
                 return "is deleted"
         end = super()._advance(run)
-        is_stopped = task_id in self._cancelled and task_id not in self._resumed
+        is_stopped = run.is_cancelled and task_id not in self._resumed
         if end and is_stopped and self.client.status(run.task).state is State.ARCHIVED:
             self._resumed.add(task_id)
             with suppress(TaskNotResumable):  # it has cleaned up
@@ -102,13 +100,14 @@ class OutputComparison(Comparison):
 
     def _differences(self, run: Run, actual: Behaviour) -> list[str]:
         ledger, reader = run.ledger.path.with_suffix(".blocking"), self._readers.pop(run.task.id)
+        entries = run.ledger.entries()
         with closing(Ledger(ledger)) as course:
-            for call in forgotten_calls(run.ledger.entries()):
+            for call in forgotten_calls(self._until_killed_error(entries) or entries):
                 course.write("received", "blocking", note=call)
         expected = blocking_behaviour(run.program, ledger)
-        is_cancelled = run.task.id in self._cancelled
         if actual.end != expected.end:
-            return [] if is_cancelled else [f"expected: {expected.end}", f"actual:   {actual.end}"]
+            may_differ = run.is_cancelled and actual.end != NEVER_ENDS
+            return [] if may_differ else [f"expected: {expected.end}", f"actual:   {actual.end}"]
         if not actual.end.startswith("returns"):
             return []
         self.compared += 1
@@ -117,4 +116,4 @@ class OutputComparison(Comparison):
         reader.read()
         if reader.pieces != pieces:
             found.append(f"a reader from the start has {reader.pieces}")
-        return found and [*found, f"output: {pieces}", f"cancelled: {is_cancelled}"]
+        return found and [*found, f"output: {pieces}", f"cancelled: {run.is_cancelled}"]
