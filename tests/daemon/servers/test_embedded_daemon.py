@@ -206,3 +206,12 @@ def test_slow_writes_are_no_outage_and_the_log_names_the_remedy(daemon: MakeDaem
 
         wait_until(is_warned)
     assert not one.log_records("redis unavailable")
+
+
+def test_commands_wait_for_a_local_server_that_stalls(daemon: MakeDaemon, url: str, state: Path):
+    one = daemon(redis_url=url, workers=1).start()
+    with connect(resolve(url, state)) as redis:
+        for line in ("queue pause default", "enqueue count {}"):
+            redis.client_pause(4000)
+            done = one.run_command(*line.split(), "-c", str(one.config_path))
+            assert done.returncode == 0, done.stderr
