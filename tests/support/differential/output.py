@@ -34,16 +34,16 @@ def forgotten_calls(entries: Iterable[Entry]) -> list[str]:
     After a 429 or a kill, such a step is called again, and may succeed. The uninterrupted run must skip these
     calls to take the same course.
     """
-    first: dict[str, int] = {}
-    in_attempt: set[str] = set()
+    replayed: dict[str, set[int]] = {}
+    in_attempt: dict[str, set[int]] = {}
     for entry in entries:
         name, _, number = entry.note.partition("#")
         if entry.what == "begun":
-            in_attempt.clear()
-        elif entry.what == "received" and number and name not in in_attempt:
-            in_attempt.add(name)
-            first[name] = int(number)
-    return [f"{name}#{earlier}" for name, number in first.items() for earlier in range(1, number)]
+            in_attempt = {}
+        elif entry.what == "received" and number:
+            replayed[name] = in_attempt.setdefault(name, set())
+            replayed[name].add(int(number))
+    return [f"{name}#{n}" for name, kept in replayed.items() for n in range(1, max(kept)) if n not in kept]
 
 
 @dataclass(slots=True)
