@@ -1,12 +1,22 @@
 #!/usr/bin/env python3
 """chronosd and its peers, the same work, side by side in one run.
 
-    python -m tests.bench.peers [PEER ...] [--tasks N] [--concurrency C] [--sync] [--repeat R] [--aof]
+    python -m tests.bench.peers [PEER ...] [--task NAME ...] [--tasks N] [--concurrency C] [--repeat R]
     python -m tests.bench.peers [PEER ...] --work NAME [--scale S] [--baseline PYTHON] [--repeat R] [--aof]
 
 `--work` runs a workload of peer_workloads.py, peer_defaults.py, peer_celery.py or peer_costs.py.
 `--work defaults` runs all of peer_defaults.py, and `--work celery` all of peer_celery.py. Without `--work`,
-one worker runs empty tasks.
+one worker runs the usual task: it has three typed parameters, logs one line to a file, and returns a small
+result that is kept for an hour. `--task` chooses among that and its variants:
+
+    empty      does nothing, and is not kept
+    lines      logs ten lines
+    keyed      has one of 100 keys and one of three priorities; in BullMQ, only the priority
+    history    runs with the history as `chronosd init` enables it; in BullMQ, the usual task
+    step       works in a step; in BullMQ, it stores the step's result with `updateData`
+    failing    fails one first attempt in twenty
+
+The last four run only on chronosd and BullMQ. chronosd runs each with an async and with a sync handler.
 
 In each round every queue in turn, chronosd first, gets a fresh server with the same settings, its tasks by
 the fastest way its public interface has, then one worker. Tasks are counted by their handlers in a shared
@@ -34,6 +44,9 @@ from pathlib import Path
 from tests.bench import peer_celery, peer_costs, peer_defaults, peer_workloads
 from tests.bench.peer_setup import CODE, LIMIT_S, OURS, PEERS, command, end, server
 
+TASKS = ("usual", "empty", "lines", "keyed", "history", "step", "failing")
+_OF_ALL_PEERS = TASKS[:3]
+_OURS_SYNC = f"{OURS} sync"
 _POLL_S, _LONGEST_POLL_S = 0.002, 0.05
 # workload: the function that measures it, and the peers that take part
 _WORK = {
@@ -59,9 +72,10 @@ class Rates:
     run: list[float] = field(default_factory=list)
 
 
-def one_round(name: str, count: int, concurrency: int, *, aof: bool, sync: bool) -> tuple[float, float]:
+def one_round(name: str, task: str, count: int | None, concurrency: int, *, aof: bool) -> tuple[float, float]:
     """(enqueued, run): tasks a second."""
-    words = command(name)
+    peer = OURS if name == _OURS_SYNC else name
+    words, count = command(peer), (count or PEERS[peer].tasks) // 100 * 100
     with tempfile.TemporaryDirectory(prefix="peers-") as place, server(Path(place), aof=aof) as port:
         folder = Path(place)
         with (folder / "tally").open("wb") as file:
@@ -70,7 +84,8 @@ def one_round(name: str, count: int, concurrency: int, *, aof: bool, sync: bool)
             "PEERS_PORT": str(port),
             "PEERS_TALLY": str(folder / "tally"),
             "PEERS_CONCURRENCY": str(concurrency),
-            "PEERS_SYNC": "1" if sync else "",
+            "PEERS_SYNC": "1" if name == _OURS_SYNC else "",
+            "PEERS_TASK": task,
         }
         done = subprocess.run(
             [*words, "enqueue", str(count)], env=env, cwd=CODE, capture_output=True, text=True, check=False
@@ -123,9 +138,9 @@ def main() -> int:
     parser.add_argument(
         "--baseline", help="the Python of another chronosd, to run too in `defaults` or `celery`"
     )
+    parser.add_argument("--task", nargs="+", choices=TASKS, help="by default the usual task")
     parser.add_argument("--tasks", type=int, help="for every queue; by default each has a number of its own")
     parser.add_argument("--concurrency", type=int, default=64)
-    parser.add_argument("--sync", action="store_true", help="give chronosd a sync handler for the empty task")
     parser.add_argument("--repeat", type=int, help="rounds; by default 1, and 7 for the producer")
     parser.add_argument("--aof", action="store_true", help="let every server keep an append-only file")
     parser.add_argument("--json", action="store_true")
@@ -136,7 +151,7 @@ def main() -> int:
         if not (chosen and chosen.keys() <= set(_WITH_OPTIONS)):
             parser.error(f"--{name} applies only to {', '.join(_WITH_OPTIONS)}")
     if chosen:
-        if args.tasks or args.sync or args.concurrency != parser.get_default("concurrency"):
+        if args.tasks or args.task or args.concurrency != parser.get_default("concurrency"):
             parser.error("a workload sets its own tasks, handlers and concurrency")
         for name, (_, rivals) in chosen.items():
             if not set(args.peers) <= {OURS, *rivals}:
@@ -151,46 +166,55 @@ def main() -> int:
     unknown = set(args.peers) - set(PEERS)
     if unknown:
         parser.error(f"no peer {', '.join(sorted(unknown))}; there are {', '.join(list(PEERS)[1:])}")
-    names = [OURS, *(name for name in args.peers or PEERS if name != OURS)]
-    rates = {name: Rates() for name in names}
+    names = [OURS, _OURS_SYNC, *(name for name in args.peers or PEERS if name != OURS)]
+    rates = {
+        (task, name): Rates()
+        for task in args.task or TASKS[:1]
+        for name in names
+        if task in _OF_ALL_PEERS or name in (OURS, _OURS_SYNC, "bullmq")
+    }
+    planned = len(rates)
     for turn in range(args.repeat or 1):
-        for name in list(rates):
-            count = (args.tasks or PEERS[name].tasks) // 100 * 100
+        for (task, name), one in list(rates.items()):
             try:
-                enqueued, run = one_round(name, count, args.concurrency, aof=args.aof, sync=args.sync)
+                enqueued, run = one_round(name, task, args.tasks, args.concurrency, aof=args.aof)
             except (RuntimeError, OSError, subprocess.SubprocessError) as error:
                 # one peer that cannot be installed or does not run must not hide the others
                 print(f"{name}: failed: {error}", file=sys.stderr, flush=True)
-                del rates[name]
-                if name == OURS:
+                del rates[task, name]
+                if name in (OURS, _OURS_SYNC):
                     return 1
                 continue
-            rates[name].enqueued.append(enqueued)
-            rates[name].run.append(run)
-            print(f"round {turn + 1}: {name:9} {run:>9,.0f} tasks/s", file=sys.stderr, flush=True)
+            one.enqueued.append(enqueued)
+            one.run.append(run)
+            print(f"round {turn + 1}: {task:8} {name:14} {run:>9,.0f} tasks/s", file=sys.stderr, flush=True)
     report(rates, as_json=args.json)
-    return 0 if len(rates) == len(names) else 1
+    return 0 if len(rates) == planned else 1
 
 
-def report(rates: dict[str, Rates], *, as_json: bool) -> None:
-    ours = rates[OURS].run
-    found = {
-        name: {
-            "enqueued_per_s": round(statistics.median(one.enqueued)),
-            "tasks_per_s": round(statistics.median(one.run)),
-            "chronosd_is_times": round(
-                statistics.median(a / b for a, b in zip(ours, one.run, strict=True)), 2
-            ),
+def report(rates: dict[tuple[str, str], Rates], *, as_json: bool) -> None:
+    def ratio(first: Rates | None, second: Rates | None) -> float | None:
+        if first is None or second is None or first is second:
+            return None
+        return round(statistics.median(a / b for a, b in zip(first.run, second.run, strict=True)), 2)
+
+    rows = [
+        {
+            "task": task,
+            "queue": name,
+            "enqueued/s": round(statistics.median(one.enqueued)),
+            "tasks/s": round(statistics.median(one.run)),
+            "of its usual": ratio(one, rates.get(("usual", name))),
+            "async is times": ratio(rates[task, OURS], one),
+            "sync is times": ratio(rates[task, _OURS_SYNC], one),
         }
-        for name, one in rates.items()
-    }
+        for (task, name), one in rates.items()
+    ]
     if as_json:
-        print(json.dumps(found, indent=1))
+        print(json.dumps(rows, indent=1))
         return
-    print(f"{'queue':10} {'enqueued/s':>11} {'tasks/s':>9} {'chronosd is':>12}")
-    for name, row in found.items():
-        times = "" if name == OURS else f"{row['chronosd_is_times']:.1f} times"
-        print(f"{name:10} {row['enqueued_per_s']:>11,} {row['tasks_per_s']:>9,} {times:>12}")
+    for cells in (rows[0], *(row.values() for row in rows)):
+        print(*(f"{'' if cell is None else cell:>14}" for cell in cells))
 
 
 if __name__ == "__main__":

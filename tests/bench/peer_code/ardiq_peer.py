@@ -2,23 +2,29 @@
 
 import uvloop
 from ardiq import Ardiq
-from common import PAD, URL, main, tick
+from common import KEPT_S, URL, arguments, main, work
 
 
 def make(concurrency):
-    app = Ardiq(redis_url=URL, queue_name="bench", concurrency=concurrency, prefetch=concurrency)
+    app = Ardiq(
+        redis_url=URL,
+        queue_name="bench",
+        concurrency=concurrency,
+        prefetch=concurrency,
+        result_ttl_ms=1000 * KEPT_S,
+    )
 
-    @app.task(name="noop")
-    async def noop(i: int, pad: str) -> None:
-        tick(i)
+    @app.task(name="order")
+    async def order(i: int, customer: str, total: float) -> dict | None:
+        return work(i, customer, total)
 
-    return app, noop
+    return app, order
 
 
 def enqueue(count):
     async def go():
-        app, noop = make(64)
-        await app.enqueue_many([noop.prepare(i, PAD) for i in range(count)])
+        app, order = make(64)
+        await app.enqueue_many([order.prepare(**arguments(i)) for i in range(count)])
 
     uvloop.run(go())
 

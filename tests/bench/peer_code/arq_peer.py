@@ -6,19 +6,19 @@ import uvloop
 from arq import create_pool
 from arq.connections import RedisSettings
 from arq.worker import Worker
-from common import PAD, PORT, gathered, main, tick
+from common import KEPT_S, PORT, arguments, gathered, main, work
 
 SETTINGS = RedisSettings(port=PORT)
 
 
-async def noop(ctx, i, pad):
-    tick(i)
+async def order(ctx, i, customer, total):
+    return work(i, customer, total)
 
 
 def enqueue(count):
     async def go():
         pool = await create_pool(SETTINGS)
-        await gathered(count, lambda i: pool.enqueue_job("noop", i, PAD))
+        await gathered(count, lambda i: pool.enqueue_job("order", **arguments(i)))
 
     uvloop.run(go())
 
@@ -26,7 +26,7 @@ def enqueue(count):
 def worker(concurrency):
     asyncio.set_event_loop(uvloop.new_event_loop())
     Worker(
-        functions=[noop], redis_settings=SETTINGS, max_jobs=concurrency, keep_result=0, poll_delay=0.05
+        functions=[order], redis_settings=SETTINGS, max_jobs=concurrency, keep_result=KEPT_S, poll_delay=0.05
     ).run()
 
 

@@ -1,21 +1,22 @@
 """celery: prefork, two processes unless the concurrency is one."""
 
 from celery import Celery
-from common import PAD, URL, main, tick
+from common import IS_EMPTY, KEPT_S, URL, arguments, main, work
 
-app = Celery("bench", broker=URL)
-app.conf.update(task_ignore_result=True, worker_prefetch_multiplier=64, worker_send_task_events=False)
+app = Celery("bench", broker=URL, backend=None if IS_EMPTY else URL)
+app.conf.update(task_ignore_result=IS_EMPTY, result_expires=KEPT_S)
+app.conf.update(worker_prefetch_multiplier=64, worker_send_task_events=False)
 
 
-@app.task(name="noop")
-def noop(i, pad):
-    tick(i)
+@app.task(name="order")
+def order(i, customer, total):
+    return work(i, customer, total)
 
 
 def enqueue(count):
     with app.producer_pool.acquire() as producer:
         for i in range(count):
-            noop.apply_async((i, PAD), producer=producer)
+            order.apply_async(kwargs=arguments(i), producer=producer)
 
 
 def worker(concurrency):

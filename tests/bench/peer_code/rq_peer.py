@@ -1,7 +1,6 @@
 """rq without a fork per job, its fastest worker."""
 
-import rq_task
-from common import PAD, PORT, main
+from common import KEPT_S, PORT, arguments, main, work
 from redis import Redis
 from rq import Queue, SimpleWorker
 
@@ -10,7 +9,9 @@ def enqueue(count):
     queue = Queue(connection=Redis(port=PORT))
     for start in range(0, count, 500):
         numbers = range(start, min(count, start + 500))
-        queue.enqueue_many([Queue.prepare_data(rq_task.noop, args=(i, PAD), result_ttl=0) for i in numbers])
+        queue.enqueue_many(
+            [Queue.prepare_data(work, kwargs=arguments(i), result_ttl=KEPT_S) for i in numbers]
+        )
 
 
 def worker(concurrency):

@@ -3,21 +3,23 @@
 import os
 
 import uvloop
-from common import PAD, URL, gathered, main, tick
-from taskiq_redis import RedisStreamBroker
+from common import IS_EMPTY, KEPT_S, URL, arguments, gathered, main, work
+from taskiq_redis import RedisAsyncResultBackend, RedisStreamBroker
 
 broker = RedisStreamBroker(URL, xread_count=int(os.environ["PEERS_CONCURRENCY"]))
+if not IS_EMPTY:
+    broker = broker.with_result_backend(RedisAsyncResultBackend(URL, result_ex_time=KEPT_S))
 
 
-@broker.task(task_name="noop")
-async def noop(i: int, pad: str) -> None:
-    tick(i)
+@broker.task(task_name="order")
+async def order(i: int, customer: str, total: float) -> dict | None:
+    return work(i, customer, total)
 
 
 def enqueue(count):
     async def go():
         await broker.startup()
-        await gathered(count, lambda i: noop.kiq(i, PAD))
+        await gathered(count, lambda i: order.kiq(**arguments(i)))
         await broker.shutdown()
 
     uvloop.run(go())
