@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from chronosd import Chain
 from chronosd.broker.embedded.server import EmbeddedServer
 from chronosd.client.client import Client
 from chronosd.errors import BrokerError
@@ -141,7 +142,7 @@ def test_nothing_is_lost_and_nothing_repeats_without_a_cause(
 # -- what arrives after its sender is dead, and settled ---------------------------------------------------
 
 
-@pytest.mark.parametrize("script", ["fetch", "complete", "retain", "retry", "archive", "requeue"])
+@pytest.mark.parametrize("script", ["fetch", "complete", "keep", "retain", "retry", "archive", "requeue"])
 def test_what_a_dead_worker_had_sent_changes_nothing_when_it_arrives_late(
     script: str, tmp_path: Path, fresh_server: EmbeddedServer, namespace: str
 ) -> None:
@@ -158,14 +159,17 @@ def test_what_a_dead_worker_had_sent_changes_nothing_when_it_arrives_late(
         Client(fresh_server.url, namespace=namespace, timeout=LONG_S) as client,
         connect(fresh_server.url) as redis,
     ):
-        (directory / "plan").write_text(f"0.25 worker {script} late")
+        (directory / "plan").write_text(f"0.25 worker {'complete' if script == 'keep' else script} late")
         daemon.start()
-        kinds = {"retain": ("keep", {"retention": "1h"}), "retry": ("flaky", {}), "archive": ("wrong", {})}
+        kinds = {"keep": ("keep", {"retention": "1h"}), "retry": ("flaky", {}), "archive": ("wrong", {})}
         kind, options = kinds.get(script, ("quick", {}))
         size = 3000 if script == "requeue" else 800  # which takes a few attempts
         args = {"n": 1, "fails": 1}
 
         def enqueue() -> int:
+            if script == "retain":
+                chain = Chain().then(kind, args, queue="default").then(kind, args, queue="default")
+                return 2 * len([client.enqueue(chain) for _ in range(size // 4)])
             return len(client.enqueue_many([(kind, args, {**options, "queue": "default"})] * size))
 
         count = enqueue()

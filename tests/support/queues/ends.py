@@ -6,10 +6,11 @@ from typing import Any
 import pytest
 
 from chronosd.broker.commands import Command
-from chronosd.broker.message import Message
+from chronosd.broker.message import Message, encode
 from chronosd.broker.tasks import finish
 from chronosd.broker.tasks.consume import Fetched
-from chronosd.broker.tasks.finish import Archived, Completed, Retained, Retried
+from chronosd.broker.tasks.finish import Archived, Completed, Kept, Retained, Retried
+from chronosd.task import State
 from tests.support.queues.bench import Bench
 
 End = Callable[[Bench, Fetched, Message], Command[Any]]
@@ -17,6 +18,15 @@ End = Callable[[Bench, Fetched, Message], Command[Any]]
 
 def complete(bench: Bench, run: Fetched, message: Message) -> Command[Any]:
     return finish.complete(bench.queue, [Completed(run.entry, run.task_id, message.unique_key)])
+
+
+def keep(bench: Bench, run: Fetched, message: Message) -> Command[Any]:
+    return finish.complete_kept(bench.queue, [kept(run, message)])
+
+
+def kept(run: Fetched, message: Message, success: bytes = b"") -> Kept:
+    raw = encode(message, State.COMPLETED)
+    return run.entry, run.task_id, message.unique_key, raw, message.retention, success
 
 
 def retain(bench: Bench, run: Fetched, message: Message) -> Command[Any]:
@@ -39,7 +49,7 @@ def release(bench: Bench, run: Fetched, message: Message) -> Command[Any]:
     return finish.requeue(bench.queue, [finish.Requeued(run.entry, run.task_id)])
 
 
-ENDS = [complete, retain, retry_later, retry_now, archive, release]
+ENDS = [complete, keep, retain, retry_later, retry_now, archive, release]
 
 
 every_end = pytest.mark.parametrize("end", ENDS, ids=lambda end: end.__name__)

@@ -21,6 +21,8 @@ from tests.support.queues.ends import (
     archive,
     complete,
     every_end,
+    keep,
+    kept,
     release,
     retain,
     retry_later,
@@ -29,6 +31,7 @@ from tests.support.queues.ends import (
 
 PLACES: dict[End, list[State]] = {
     complete: [],
+    keep: [State.COMPLETED],
     retain: [State.COMPLETED],
     retry_later: [State.RETRY],
     retry_now: [State.PENDING],
@@ -101,6 +104,8 @@ def test_one_odd_task_in_a_batch_strands_none_of_its_neighbours(bench: Bench, en
     batch: list[Any]
     if end is complete:
         command = finish.complete(bench.queue, [Completed(run.entry, run.task_id) for run in runs])
+    elif end is keep:
+        command = finish.complete_kept(bench.queue, [kept(run, message[run.task_id]) for run in runs])
     elif end is retain:
         command = finish.retain(bench.queue, [Retained(run.entry, message[run.task_id]) for run in runs])
     elif end in (retry_later, retry_now):
@@ -126,7 +131,7 @@ def test_the_unique_lock_goes_with_the_task_if_it_is_its_own(bench: Bench, end: 
     bench.redis.set(lock, "a" if mine else "b", px=600_000)
     run = bench.take("a", unique_key=lock, retention=60)
     assert bench.run(end(bench, run, bench.message("a", unique_key=lock, retention=60))) == []
-    released = mine and end in (complete, retain, archive)
+    released = mine and end in (complete, keep, retain, archive)
     assert bool(bench.redis.exists(lock)) is not released
 
 
@@ -183,16 +188,35 @@ def test_a_run_whose_group_was_made_anew_ends_its_task_for_good(bench: Bench) ->
     assert (bench.look().waiting, bench.look().hashes) == ([], {})
 
 
-def test_a_kept_task_expires_after_its_retention_and_forgets_its_run(bench: Bench) -> None:
+@pytest.mark.parametrize("end", [keep, retain])
+def test_a_kept_task_expires_after_its_retention_and_forgets_its_run(bench: Bench, end: End) -> None:
     run = bench.take("a", retention=90)
     bench.redis.hset(
         bench.queue.task("a"), mapping={"crashes": 1, "evidence": "[]", "returned": 1, "run": "x"}
     )
     message = bench.message("a", retention=90, completed_at=1_700_000_000, result=b'"done"')
-    bench.run(finish.retain(bench.queue, [Retained(run.entry, message)]))
+    bench.run(end(bench, run, message))
     assert bench.look().sets[State.COMPLETED]["a"] == pytest.approx(time.time() + 90, abs=5)
     assert set(bench.hash()) == {"msg", "state", "enqueued_at", "chosen_id"}
     assert bench.stored().result == b'"done"'
+
+
+def test_each_task_of_a_batch_keeps_its_own_result_and_retention_beside_lost_runs(bench: Bench) -> None:
+    bench.group()
+    bench.add(*(f"t{i}" for i in range(BATCH)))
+    bench.add(*(f"t{i}" for i in range(BATCH, BATCH + 100)))
+    runs = bench.fetch(count=BATCH + 100)
+    bench.run(finish.requeue(bench.queue, [finish.Requeued(runs[1].entry, "t1")]))
+    ends = [
+        kept(run, bench.message(run.task_id, retention=1000 * (i + 1), result=b"%d" % i), b"[%d]" % i)
+        for i, run in enumerate(runs)
+    ]
+    assert bench.run(finish.complete_kept(bench.queue, ends)) == [runs[1].entry]
+    found = bench.look()
+    assert (found.waiting, len(found.sets[State.COMPLETED])) == (["t1"], len(runs) - 1)
+    for i in (0, 2, len(runs) - 1):
+        assert (bench.stored(f"t{i}").result, bench.hash(f"t{i}")["success"]) == (b"%d" % i, f"[{i}]")
+        assert found.sets[State.COMPLETED][f"t{i}"] == pytest.approx(time.time() + 1000 * (i + 1), abs=400)
 
 
 def test_a_success_can_be_noted_behind_the_attempts_before_it(bench: Bench) -> None:
@@ -200,8 +224,8 @@ def test_a_success_can_be_noted_behind_the_attempts_before_it(bench: Bench) -> N
     failed = attempt_fields(1, 100.0, 1.0, "one", "failed", "ValueError")[Field.ATTEMPTS]
     bench.redis.hset(bench.queue.task("a"), Field.ATTEMPTS, b"[%s]" % failed)
     succeeded = attempt_fields(2, 200.0, 1.0, "two", "succeeded", "")[Field.ATTEMPTS]
-    kept = Retained(run.entry, bench.message("a", retention=90), attempt=succeeded)
-    bench.run(finish.retain(bench.queue, [kept]))
+    noted = Retained(run.entry, bench.message("a", retention=90), attempt=succeeded)
+    bench.run(finish.retain(bench.queue, [noted]))
     found = [(one.worker, one.outcome) for one in read_attempts(bench.hash())]
     assert found == [("one", "failed"), ("two", "succeeded")]
 
