@@ -169,7 +169,7 @@ def test_what_a_dead_worker_had_sent_changes_nothing_when_it_arrives_late(
         def enqueue() -> int:
             if script == "retain":
                 chain = Chain().then(kind, args, queue="default").then(kind, args, queue="default")
-                return 2 * len([client.enqueue(chain) for _ in range(size // 4)])
+                return 2 * len([client.enqueue_chain(chain) for _ in range(size // 4)])
             return len(client.enqueue_many([(kind, args, {**options, "queue": "default"})] * size))
 
         count = enqueue()
