@@ -6,12 +6,18 @@ import os
 import socket
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from chronosd.log.sink import Sink
 from tests.support.waiting import PROMPT_S
+
+
+@pytest.fixture(params=[False, True], ids=["releases the GIL", "keeps the GIL"])
+def make_sink(request):
+    return partial(Sink, keeps_gil=request.param)
 
 
 @pytest.fixture
@@ -27,10 +33,12 @@ def pipe() -> Iterator[tuple[int, int]]:
             pass  # the test has closed it
 
 
-def test_a_reader_that_has_stopped_blocks_nobody_and_is_told_what_it_missed(pipe: tuple[int, int]) -> None:
+def test_a_reader_that_has_stopped_blocks_nobody_and_is_told_what_it_missed(
+    make_sink, pipe: tuple[int, int]
+) -> None:
     """A stuck log reader stopped whole daemons: the pipe filled up and the next write slept for ever."""
     read_end, write_end = pipe
-    sink = Sink(write_end)
+    sink = make_sink(write_end)
     began = time.monotonic()
     while sink.write(b"x" * 1023):  # four fill the page
         assert time.monotonic() - began < PROMPT_S
@@ -45,46 +53,46 @@ def test_a_reader_that_has_stopped_blocks_nobody_and_is_told_what_it_missed(pipe
     sink.close()
 
 
-def test_the_flags_of_the_shared_descriptor_are_left_alone(pipe: tuple[int, int]) -> None:
+def test_the_flags_of_the_shared_descriptor_are_left_alone(make_sink, pipe: tuple[int, int]) -> None:
     """O_NONBLOCK belongs to the open file: set on stderr it breaks whoever else writes there."""
     _, write_end = pipe
     before = fcntl.fcntl(write_end, fcntl.F_GETFL)
-    sink = Sink(write_end)
+    sink = make_sink(write_end)
     sink.write(b"x")
     assert fcntl.fcntl(write_end, fcntl.F_GETFL) == before
     sink.close()
 
 
-def test_a_reader_that_has_gone_is_no_error(pipe: tuple[int, int]) -> None:
+def test_a_reader_that_has_gone_is_no_error(make_sink, pipe: tuple[int, int]) -> None:
     read_end, write_end = pipe
-    sink = Sink(write_end)
+    sink = make_sink(write_end)
     os.close(read_end)
     assert not sink.write(b"x")
     assert sink.dropped == 1
     sink.close()
 
 
-def test_a_closed_descriptor_is_no_error() -> None:
+def test_a_closed_descriptor_is_no_error(make_sink) -> None:
     read_end, write_end = os.pipe()
     os.close(read_end)
     os.close(write_end)
-    sink = Sink(write_end)
+    sink = make_sink(write_end)
     assert not sink.write(b"x")
     sink.close()
 
 
-def test_a_full_disk_is_no_error() -> None:
+def test_a_full_disk_is_no_error(make_sink) -> None:
     fd = os.open("/dev/full", os.O_WRONLY)
-    sink = Sink(fd)
+    sink = make_sink(fd)
     assert not sink.write(b"x")
     sink.close()
     os.close(fd)
 
 
-def test_a_line_that_a_socket_took_in_part_is_finished_before_the_next() -> None:
+def test_a_line_that_a_socket_took_in_part_is_finished_before_the_next(make_sink) -> None:
     ours, theirs = socket.socketpair()
     ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4608)
-    sink = Sink(ours.fileno())
+    sink = make_sink(ours.fileno())
     written = [number for number in range(200) if sink.write(b"%04d" % number + b"x" * 3000)]
     assert sink.dropped
     received = b""
@@ -108,10 +116,10 @@ def test_a_line_that_a_socket_took_in_part_is_finished_before_the_next() -> None
     theirs.close()
 
 
-def test_a_file_opened_for_appending_stays_so(tmp_path: Path) -> None:
+def test_a_file_opened_for_appending_stays_so(make_sink, tmp_path: Path) -> None:
     path = tmp_path / "log"
     fds = [os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND) for _ in range(2)]
-    sinks = [Sink(fd) for fd in fds]
+    sinks = [make_sink(fd) for fd in fds]
     for number in range(100):
         sinks[number % 2].write(b"line %d" % number)
     assert len(path.read_bytes().splitlines()) == 100
