@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from chronosd.broker.key_limits import KeyLimit
 from chronosd.cli.actions import actions
 from chronosd.cli.queue import queue
-from tests.support.interfaces.views import page
+from tests.support.interfaces.views import page, shown
 from tests.support.queues.indexed import Indexed
 
 
@@ -69,6 +69,9 @@ def test_commands_change_a_key_and_are_logged(q, run):
         ("pause q qq --key a", "no queue 'qq'"),
         ("limit q --key a", "pass either --reset, or"),
         ("limit q --key a --reset --max-in-flight 1", "pass either --reset, or"),
+        ("limit q --key a --reset --burst 5", "pass either --reset, or"),
+        ("limit q --key a --burst 5", "rate_limit"),
+        ("limit q --key a --rate-limit 9/s --burst 0", "burst: must be a whole number"),
     ],
 )
 def test_a_wrong_command_changes_nothing(q, run, inspector, line, message):
@@ -99,6 +102,21 @@ def test_a_task_names_the_pause_or_own_limit_of_its_key_with_a_command_that_help
     assert q.fetch() == ["second"]
     client.pause_key("q", key, "1h")
     assert not findings(inspector), "a pause that ends by itself is routine"
+
+
+def test_a_keys_burst_is_set_shown_and_kept_by_the_remedy(q, client, inspector, run, bench_url, namespace):
+    limits = "rate_limit 3000/d, burst 1500"
+    assert limits in run("limit q --key a --rate-limit 3000/d --burst 1500").stdout
+    assert limits in run("keys q").stdout
+    assert limits in page(bench_url, namespace, "/queues/q")
+    ids = [client.enqueue("mail:send", queue="q", key="a", cost=500).id for _ in range(4)]
+    assert q.fetch() == ids[:3]
+    assert q.fetch() == []
+    for view in (shown(bench_url, namespace, ids[3]), page(bench_url, namespace, f"/tasks/q/{ids[3]}")):
+        assert "its own rate_limit of 3000/d with a burst of 1500" in " ".join(view.split())
+    remedy = reasons(inspector, ids[3])["key-rate"].remedy.partition("chronosd queue ")[2]
+    (row,) = json.loads(run(remedy.replace("RATE", "9/s") + " --json").stdout)
+    assert (row["own_limit"]["rate_limit"], row["own_limit"]["burst"]) == ("9/s", 1500)
 
 
 def test_doctor_finds_a_limit_that_a_later_configuration_ignores(q, client, inspector, run):

@@ -561,14 +561,14 @@ def test_a_key_is_limited_resumed_and_paused(
     page = tab()
     log_in(page, shop, "queues/keys")
     form = page.locator("form", has_text="Set limits")
-    for label, value in (("Key", "acme"), ("max_in_flight", "2"), ("rate_limit", "fast")):
+    for label, value in (("Key", "acme"), ("max_in_flight", "2"), ("rate_limit", "fast"), ("burst", "20")):
         form.get_by_label(label).fill(value)
     press(page, "Set limits")
     expect(page.get_by_role("alert")).to_contain_text("Not done: rate_limit: must be a rate")
     form.get_by_label("rate_limit").fill("5/s")
     press(page, "Set limits")
     says(page, "has its own limits")
-    page.locator("#keys tr", has_text="max_in_flight 2, rate_limit 5/s").get_by_text(
+    page.locator("#keys tr", has_text="max_in_flight 2, rate_limit 5/s, burst 20").get_by_text(
         "Resume", exact=True
     ).click()
     says(page, "Key acme is resumed")

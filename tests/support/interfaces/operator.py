@@ -13,14 +13,14 @@ from tests.support.interfaces.views import form_with
 from tests.support.interfaces.visitor import Answer, Visitor
 
 
-def operator_at(url: str, namespace: str, directory: Path) -> Visitor:
+def operator_at(url: str, namespace: str, directory: Path, queues: str = "[default]") -> Visitor:
     """Makes a console, and logs in. Consoles with one ``directory`` accept each other's sessions."""
     if not (directory / "users").exists():
         write_users(directory / "users", {"anna": User("anna", "operate", hash_password("correct horse"))})
     text = f"""
         redis: {url}
         namespace: {namespace}
-        queues: [default]
+        queues: {queues}
         handlers: {{k: m:f}}
         http: {{listen: "127.0.0.1:9980", console: true, users_file: users}}
     """

@@ -23,6 +23,29 @@ def test_the_calls_of_a_handler_and_of_both_clients_are_recorded():
         client.enqueue("send")
 
 
+def test_a_burst_is_checked_and_recorded():
+    client = RecordingClient()
+    client.limit_key("llm", "acme", rate_limit="30000/m", burst=15_000)
+    asyncio.run(AsyncRecordingClient.sharing(client).limit_key("llm", "globex", rate_limit="9/s", burst=5))
+    with pytest.raises(InvalidTask, match="burst: must be a whole number"):
+        client.limit_key("llm", "acme", rate_limit="9/s", burst=0)
+    assert [change.own_limit.burst for change in client.key_changes] == [15_000, 5]
+
+
+def test_an_inline_client_rejects_a_burst_if_the_queue_of_its_file_has_no_rate(tmp_path):
+    file = tmp_path / "chronos.yaml"
+    file.write_text("queues: {llm: {per_key: {rate_limit: 9/s}}, mail: 1}\nhandlers: {k: 'math:sqrt'}\n")
+    with RecordingClient.from_config(file, inline=True) as client:
+        assert client.limit_key("llm", "acme", burst=5)
+        with pytest.raises(InvalidTask, match="rate_limit"):
+            client.limit_key("mail", "acme", burst=5)
+        assert client.limit_key("served_elsewhere", "acme", burst=5)
+
+
+def test_a_burst_without_a_rate_is_accepted_if_the_queues_limits_are_unknown():
+    assert RecordingClient().limit_key("llm", "acme", burst=5)
+
+
 def test_the_pause_of_a_kind_is_recorded():
     client = RecordingClient()
     assert [client.pause_kind("mail", "send"), client.pause_kind("mail", "send")] == [True, False]
