@@ -24,7 +24,6 @@ CHANGES = (
     Change("keep a scoped session's `Session()`, and leave its changes for a later task to commit"),
     Change("rely on `set_config` or `pg_notify` in SQL text across `to_thread` calls"),
     Change("use Django's outbox in a database other than `default`"),
-    Change("list `option-ignored` in `alerts.ignore`"),
     Change("rerun a task so that it calls a step whose error or timeout the handler has collected"),
     Change("yield or emit after a use of `task.cursor`"),
     Change("emit more than 524,288 pieces in one task"),
@@ -38,4 +37,7 @@ CHANGES = (
     Change("catch both `TaskFailed` and `TaskNotFound` from `result` or `stream`"),
     Change('compare the event `end` with `"archived"` or `null`'),
     Change("rely on `stream` raising `BrokerUnavailable` after 2 s"),
+    Change("share a queue's `rate_limit` between keys whose tasks have a `cost`"),
+    Change("want to set a `burst`"),
+    Change("give a key or kind a `rate_limit` over several days, such as `150000/30d`"),
 )
