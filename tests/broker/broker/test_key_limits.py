@@ -8,7 +8,7 @@ import pytest
 from chronosd.broker import server
 from chronosd.broker.key_limits import KeyLimit
 from chronosd.broker.tasks import consume, finish
-from chronosd.broker.tasks.limits import BURST_S, Limit, count_startable_by_keys
+from chronosd.broker.tasks.limits import SLACK_S, Limit, count_startable_by_keys
 from chronosd.task import State
 from tests.support.queues.indexed import Indexed
 from tests.support.waiting import wait_until
@@ -103,9 +103,9 @@ def test_a_throttled_key_returns_when_its_rate_allows(q):
     q.limit(rate_limit="40/s")
     q.add(*(f"a{i}" for i in range(16)))
     began = q.bench.run(server.time())
-    assert len(q.fetch()) == 1 + 40 * BURST_S
+    assert len(q.fetch()) == 1 + 40 * SLACK_S
     wait_until(lambda: q.fetch() and len(q.running) == 16, what="all tasks start")
-    assert q.bench.run(server.time()) - began >= 15 / 40 - BURST_S
+    assert q.bench.run(server.time()) - began >= 15 / 40 - SLACK_S
 
 
 def test_an_expired_task_uses_no_rate_and_no_slot(q):

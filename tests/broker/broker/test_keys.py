@@ -43,7 +43,7 @@ def test_the_keys_are_frozen() -> None:
             getattr(namespace.schedule("id", ""), name) for name in ("last", "last_ms", "fired", "lease")
         ],
         "unique": queue.unique("k", "ab"),
-        "rate": queue.rate,
+        "rate": [queue.rate, queue.turns],
         "holds": [queue.holds, queue.hold_reasons, queue.refused, queue.parked],
         "call": queue.call("c"),
         "cancelled": [queue.cancelled, queue.cancelled_task("id"), queue.expiring],
@@ -67,7 +67,7 @@ def test_the_keys_are_frozen() -> None:
         "schedules": "ns:schedules",
         "schedule": ["ns:sched:id:last", "ns:sched:id:last-ms", "ns:sched:id:fired", "ns:sched:id:lease"],
         "unique": "ns:{q}:unique:k:ab",
-        "rate": "ns:{q}:rate",
+        "rate": ["ns:{q}:rate", "ns:{q}:turns"],
         "holds": ["ns:{q}:holds", "ns:{q}:hold_reasons", "ns:{q}:refused", "ns:{q}:parked"],
         "call": "ns:{q}:call:c",
         "cancelled": ["ns:{q}:cancelled", "ns:{q}:cancelled:id", "ns:{q}:expiring"],

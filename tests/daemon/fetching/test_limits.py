@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from chronosd import Client
-from chronosd.broker.tasks.limits import BURST_S
+from chronosd.broker.tasks.limits import SLACK_S
 from tests.support.apps.ledger import Ledger
 from tests.support.daemons.daemon import MakeDaemon
 from tests.support.daemons.wakeups import wait_for_wakeup
@@ -43,7 +43,7 @@ def test_a_rate_holds_over_two_daemons(daemon: MakeDaemon, client: Client, limit
     )
     at_s = sorted((at_ns - began_ns) / 1e9 for part in starts(ledgers) for at_ns in part)
     for number, seconds in enumerate(at_s, 1):
-        assert number <= 1 + rate * (BURST_S + seconds), f"{number} starts within {seconds} s"
+        assert number <= 1 + rate * (SLACK_S + seconds), f"{number} starts within {seconds} s"
     if limit_s >= 30:
         started = sum(1 for seconds in at_s if seconds - at_s[0] <= limit_s)
         print(f"{started} starts in {limit_s:g} s at {rate}/s")

@@ -7,7 +7,7 @@ from collections import Counter
 
 import psutil
 
-from chronosd.broker.tasks.limits import BURST_S
+from chronosd.broker.tasks.limits import SLACK_S
 from chronosd.ipc.board import Cell
 from tests.support.daemons.wakeups import wait_for_wakeup
 from tests.support.daemons.worker import MakeWorker, WorkerProcess
@@ -145,7 +145,7 @@ def test_a_worker_with_limited_queues_only_waits_for_offers_and_drains(worker: M
     heard(one.start())
     assert one.deliveries() == 0
     one.link.send({"t": "offer", "queues": {"low": 30}})
-    first = 1 + int(40 * BURST_S)
+    first = 1 + int(40 * SLACK_S)
     wait_until(lambda: len(one.ledger.ends()) >= first, what="the burst")
     one.link.send({"t": "paused", "queues": ["low"]})
     heard(one)

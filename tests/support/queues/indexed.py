@@ -68,6 +68,16 @@ class Indexed:
         facts: dict[str, Any] = {"reason": "429", "task_id": task_id, "delay_s": duration_s}
         self.bench.run(hold_tasks(self.queue, hold_scope(kind, key), duration_s, **facts))
 
+    def let_pass(self, seconds: float, *keys: str) -> None:
+        """Moves the rate limits of the queue and of these keys back, as if ``seconds`` had passed."""
+        redis: Any = self.redis
+        for rate in (self.queue.rate, *map(self.queue.key_rate, keys)):
+            if stored := redis.get(rate):
+                due_us, point, units = stored.decode().partition(".")
+                redis.set(rate, f"{int(due_us) - round(seconds * 1e6)}{point}{units}", keepttl=True)
+        for key in keys:
+            redis.zadd(self.queue.throttled, {key: -round(seconds * 1e6)}, xx=True, incr=True)
+
     def end_holds(self) -> bool:
         return self.bench.runner.drive(end_holds(self.queue))
 
@@ -95,4 +105,5 @@ class Indexed:
     @property
     def index_keys(self) -> list[str]:
         queue = self.queue
-        return [queue.flow, queue.waiting, queue.keys, queue.slots, queue.throttled, queue.returned]
+        sets = (queue.waiting, queue.keys, queue.slots, queue.throttled, queue.returned, queue.turns)
+        return [queue.flow, *sets]

@@ -23,7 +23,7 @@ QUEUE = "handlers: {k: 'app:k'}\nqueues: {q: %s}"
         ("1/5m", "1/5m", "1 start per 5m", 300, "12/h"),
         ("0.50/s", "0.5/s", "0.5 starts per second", 2, "30/m"),
         ("3 per 90 minutes", "3/1h30m", "3 starts per 1h30m", 1800, "48/d"),
-        ("14/week", "14/7d", "14 starts per 7d", 43_200, "2/d"),
+        ("14/week", "14/7d", "14 starts per 7d", 43_200, '14/7d","rate_limit":"2/d'),
         ("1/7m", "1/7m", "1 start per 7m", 420, "205/d"),
         ("120/1m", "120/m", "120 starts per minute", 0.5, "120/m"),
     ],

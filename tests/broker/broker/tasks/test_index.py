@@ -74,7 +74,7 @@ def test_a_returned_task_that_another_version_has_run_is_skipped(q):
 
 
 class Model:
-    """The rule, one task at a time."""
+    """The rule, one task at a time. `test_bursts` has the model of a queue with costs."""
 
     def __init__(self):
         self.tasks = {}  # by key: (-priority, arrival, id), sorted

@@ -10,7 +10,7 @@ from chronosd.broker.keys import GROUP
 from chronosd.broker.tasks import consume, finish, limits
 from chronosd.broker.tasks.consume import Fetched
 from chronosd.broker.tasks.finish import Retried
-from chronosd.broker.tasks.limits import BURST_S, Limit
+from chronosd.broker.tasks.limits import SLACK_S, Limit
 from chronosd.config.schema import QueueConfig
 from chronosd.errors import BrokerRefused, ErrorClass
 from tests.support.queues.bench import Bench
@@ -113,7 +113,7 @@ def test_starts_are_spaced_by_the_rate_and_the_burst_is_one_and_a_quarter_of_a_s
     bench.redis.delete(bench.queue.rate)
     began = time.monotonic()
     first = len(fetch(bench, at("20/s")))
-    assert first == 1 + 20 * BURST_S
+    assert first == 1 + 20 * SLACK_S
     more = len(fetch(bench, at("20/s"), consumer="c2"))
     assert more <= 1 + 20 * (time.monotonic() - began)
     wait_until(lambda: fetch(bench, at("20/s")), what="the next start")
@@ -130,7 +130,7 @@ def test_over_a_while_as_many_start_as_the_rate_says_however_often_it_is_asked(b
         time.sleep(0.04)  # far less often than the rate: nothing may be lost by it
         now_us = server_us(bench)
         started += len(fetch(bench, given))
-        lost_us += max(server_us(bench) - asked_us - BURST_S * 1e6, 0)  # only if this machine stood still
+        lost_us += max(server_us(bench) - asked_us - SLACK_S * 1e6, 0)  # only if this machine stood still
         asked_us = now_us
     least, most = asked_us - began_us - lost_us, server_us(bench) - before_us
     assert 200 * least / 1e6 - 2 <= started <= 200 * most / 1e6 + 2
@@ -146,13 +146,13 @@ def test_what_is_not_there_costs_no_start_and_unused_starts_do_not_add_up(bench:
     assert fetch(bench, given) == []
     assert not bench.redis.exists(bench.queue.rate), "what was dropped did not start"
     stock(bench, 50)
-    assert len(fetch(bench, given)) == 1 + 20 * BURST_S
+    assert len(fetch(bench, given)) == 1 + 20 * SLACK_S
 
 
 def test_what_is_kept_of_a_rate_goes_away_by_itself(bench: Bench) -> None:
     stock(bench, 2)
     fetch(bench, at("1/s"))
-    assert 0 < bench.redis.pttl(bench.queue.rate) <= 1000 * (BURST_S + 1)  # type: ignore[operator]
+    assert 0 < bench.redis.pttl(bench.queue.rate) <= 1000 * (SLACK_S + 1)  # type: ignore[operator]
     wait_until(lambda: not bench.redis.exists(bench.queue.rate), what="its end")
 
 
@@ -177,7 +177,7 @@ def test_both_limits_hold_together(bench: Bench) -> None:
     stock(bench, 50)
     assert len(fetch(bench, at("20/s", 2))) == 2
     bench.redis.delete(bench.queue.rate)
-    assert len(fetch(bench, at("20/s", 50))) == 1 + 20 * BURST_S
+    assert len(fetch(bench, at("20/s", 50))) == 1 + 20 * SLACK_S
 
 
 def test_room_is_what_waits_and_may_start(bench: Bench) -> None:
