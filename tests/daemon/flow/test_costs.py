@@ -19,13 +19,14 @@ def ask(tokens: int) -> None:
     ledger.write("start", current_task().id, note=str(tokens))
 """
 RATE = {"rate_limit": "600000/m"}
+BURST = RATE | {"burst": 3000}
 SIZES = [50, 2000, 200, 1000, 500] * 8
 
 
 @pytest.mark.parametrize(
     ("is_cluster", "settings"),
-    [(False, RATE), (False, {"per_key": RATE}), (True, RATE)],
-    ids=["queue", "key", "cluster"],
+    [(False, RATE), (False, {"per_key": BURST}), (True, BURST)],
+    ids=["queue", "key with a burst", "cluster with a burst"],
 )
 def test_two_daemons_never_get_ahead_of_a_limit_in_tokens_although_a_worker_is_killed(
     daemon, request, redis_url, namespace, is_cluster, settings
@@ -46,10 +47,10 @@ def test_two_daemons_never_get_ahead_of_a_limit_in_tokens_although_a_worker_is_k
         for task in tasks:
             client.result(task, timeout=LONG_S)
     began, *entries = starts()
-    used = 0
+    used, ahead = 0, max(SIZES) if settings == RATE else BURST["burst"]
     for entry in entries:
         used += int(entry.note)
-        # 10,000 tokens a second, a quarter of a second ahead, and the task that has yet to be paid for
-        assert used <= 10_000 * ((entry.at_ns - began.at_ns) / 1e9 + 0.25) + max(SIZES)
+        # 10,000 tokens a second, a quarter of a second ahead, and the burst or else one task
+        assert used <= 10_000 * ((entry.at_ns - began.at_ns) / 1e9 + 0.25) + ahead
     assert used >= sum(SIZES)
     assert not any(one.maintenance_errors() for one in daemons)
