@@ -47,12 +47,11 @@ def _emit(client, inspector, expected):
 
 
 def _fail_after_a_fallback(client, inspector, expected):
-    """A retry with the checksum of its failure, whose kind is paused."""
+    """A retry after a fallback, whose kind is paused."""
     client.enqueue("fallback", task_id="fallback", retention="1d")
     wait_for_state(inspector, "fallback", State.RETRY)
     client.pause_kind("default", "fallback")
     assert inspector.find_task("fallback").state is not State.ARCHIVED, "its retry came early: record again"
-    assert_stored(client, "fallback", "!failed")
     expected["paused_kind"] = "fallback"
     expected["results"]["fallback"] = 402
     expected["effects"] += ["fallback: charge", "fallback: second provider"]

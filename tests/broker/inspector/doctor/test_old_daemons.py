@@ -69,7 +69,14 @@ def test_another_hosts_burst_is_reported_after_an_old_daemon_has_stored_its_limi
 
 
 @pytest.mark.parametrize(
-    "daemon", [{"version": "5.0.0"}, {"version": "40.0.0"}, {"state": "stopped"}, {"queues": ("other",)}]
+    "daemon",
+    [
+        {"version": "5.0.0"},
+        {"version": "40.0.0"},
+        {"state": "stopped"},
+        {"state": "vanished"},
+        {"queues": ()},
+    ],
 )
 def test_other_daemons_are_not_reported(announce, client, inspector, daemon):
     announce("a-1", **daemon)
