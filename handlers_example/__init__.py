@@ -3,7 +3,7 @@
 Begin with ``accounts.py``: ordinary functions with ``@handler``, typed results and a schedule. In
 ``videos.py`` such a function waits for subtasks and an approval, and ``invoices.py`` has progress reports and
 a task with a bug. ``batches.py`` stores the rows of many tasks with one insert, and ``builds.py`` streams its
-log. ``answers.py`` streams a language model's answer within each tenant's limit in tokens. The other handlers
+log. ``answers.py`` is a multi-tenant agent with a limit in tokens, and needs ``openai``. The other handlers
 take one `Task`, the form for producers that enqueue by kind and cannot import the handler::
 
     email.py      async: waits for a mail server, and rejects invalid addresses at once

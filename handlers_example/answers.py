@@ -1,69 +1,115 @@
-"""Streams a language model's answer to a tenant, within that tenant's limit in tokens per minute.
+"""A multi-tenant agent that streams its answers, and pays for each call of its model in tokens.
 
-The provider allows each tenant 6,000 tokens in any minute, and a request has at most 500. In a project of
-``chronosd init``, add ``handlers_example.answers`` to ``handlers``, and configure the difference::
+``chronosd help agents`` explains this code, and has its configuration: list ``handlers_example.answers`` in
+``handlers`` there. It needs the package ``openai``, and ``$OPENAI_API_KEY``. Start the daemon, and::
 
-    queues:
-      default:
-        per_key: {rate_limit: 5500/m}
+    >>> for piece in answer.enqueue("acme", 1, "Why is the sky blue?").stream():
+    ...     print(piece, end="", flush=True)
 
-Then start the daemon, and::
-
-    >>> for word in answer.enqueue("acme", "Why is the sky blue?").stream():
-    ...     print(word, end="", flush=True)
-    You asked: Why is the sky blue?
-
-A tenant that asks for more waits in the queue, and delays no other tenant. See ``chronosd help flow``.
+If the worker is killed, finished calls and tools are replayed. An interrupted call pays again, and replaces
+its words.
 """
 
 import asyncio
-import time
-from collections import defaultdict
-from collections.abc import AsyncGenerator
+import json
+import shelve
+from typing import Any
 
-from chronosd import RateLimited, handler
+import openai
 
-
-def tokens(prompt: str, max_tokens: int) -> int:
-    """Estimates what the provider counts for a request: the prompt, and the longest possible answer."""
-    return len(prompt.split()) + max_tokens
+from chronosd import RateLimited, current_task, handler
 
 
-@handler("llm:answer", key=lambda tenant: tenant, cost=tokens, retention="1h")
-async def answer(tenant: str, prompt: str, max_tokens: int = 400) -> AsyncGenerator[str]:
-    """Yields the words of the answer as the model produces them."""
+@handler(queue="llm")
+async def ticket() -> None:
+    """Starts once the limits of its queue and its key allow its cost."""
+
+
+async def pay(name: str, tenant: str, tokens: int) -> None:
+    """Waits for an unused ticket, and uses it up. ``name`` is that of the calling step."""
+    task = current_task()
+    n = sum(step.startswith(f"{name}:used:") for step in task.steps)
+    priced = ticket.using(key=tenant, cost=tokens)
+    await task.run(f"{name}:ticket:{n}", priced.bind())
+    await task.step(f"{name}:used:{n}", lambda: None)
+
+
+MAX_TOKENS = 1000
+SCHEMA = {"type": "object", "properties": {"order": {"type": "integer"}}}
+TOOL = {"name": "refund", "parameters": SCHEMA}
+
+
+async def ask(name: str, tenant: str, messages: list[Any]) -> Any:
+    """Pays for one call of the model, emits its words, and returns its message."""
+    task = current_task()
+    tokens = len(json.dumps([TOOL, messages])) // 4 + MAX_TOKENS
+    await pay(name, tenant, tokens)
+    sdk = task.state.with_options(max_retries=0)
     try:
-        async for word in provider.complete(tenant, prompt, max_tokens):
-            yield word
-    except TooManyTokens as refusal:  # the estimate was too low, or another program has used the limit
-        raise RateLimited(refusal.retry_after_s) from refusal
+        async with sdk.chat.completions.stream(
+            model="gpt-6-luna",
+            messages=messages,
+            tools=[{"type": "function", "function": TOOL}],
+            max_completion_tokens=MAX_TOKENS,
+        ) as stream:
+            async for event in stream:
+                if event.type == "content.delta":
+                    task.emit(event.delta)
+    except openai.RateLimitError as error:
+        after = error.response.headers.get("retry-after", "")
+        seconds = int(after) if after.isdecimal() else 30
+        await task.client.pause_key("llm", tenant, seconds)
+        raise RateLimited(seconds) from error
+    reply = stream.current_completion_snapshot.choices[0].message
+    return reply.to_dict(exclude_none=True)
 
 
-class TooManyTokens(Exception):
-    """The provider's status 429."""
-
-    def __init__(self, retry_after_s: float) -> None:
-        self.retry_after_s = retry_after_s
+async def refund(tenant: str, arguments: str, key: str) -> str:
+    """Would check that the order is the tenant's, and refund it with the idempotency key ``key``."""
+    return f"Refunded order {json.loads(arguments)['order']}."
 
 
-class MockProvider:
-    """Stands in for a provider's SDK. It counts only the requests of its own process."""
-
-    TOKENS_PER_MINUTE = 6000
-
-    def __init__(self) -> None:
-        self._requests: dict[str, list[tuple[float, int]]] = defaultdict(list)
-
-    async def complete(self, account: str, prompt: str, max_tokens: int) -> AsyncGenerator[str]:
-        """Repeats the prompt word by word. Raises TooManyTokens if the last minute has no room for it."""
-        now, needed = time.monotonic(), tokens(prompt, max_tokens)
-        recent = self._requests[account] = [(at, n) for at, n in self._requests[account] if at > now - 60]
-        if sum(n for _, n in recent) + needed > self.TOKENS_PER_MINUTE:
-            raise TooManyTokens(recent[0][0] + 60 - now if recent else 60)
-        recent.append((now, needed))
-        for word in f"You asked: {prompt}".split()[:max_tokens]:
-            await asyncio.sleep(0.05)
-            yield f"{word} "
+async def use_tool(name: str, tenant: str, call: Any) -> Any:
+    """Asks the reader to send the signal ``name``, and returns the tool's message for the model."""
+    task, arguments = current_task(), call["function"]["arguments"]
+    task.emit({"approve": name, "arguments": arguments})
+    text = "Not approved."
+    if await task.wait_for(name, timeout="1h", type=bool):
+        key = f"{task.id}:{name}"
+        text = await task.step(key, refund, tenant, arguments, key)
+    return {"role": "tool", "tool_call_id": call["id"], "content": text}
 
 
-provider = MockProvider()
+def load(key: str) -> Any:
+    """Returns the messages of a conversation."""
+    with shelve.open("chats.db") as chats:
+        return chats.get(key, [])
+
+
+def save(key: str, messages: list[Any]) -> None:
+    """Replaces the messages of a conversation, so a repeated call does no harm."""
+    with shelve.open("chats.db") as chats:
+        chats[key] = messages
+
+
+@handler(queue="chat", key=lambda tenant, chat: f"{tenant}:{chat}", priority=10, max_retry=3, retention="1d")
+async def answer(tenant: str, chat: int, question: str) -> None:
+    """Answers a question in at most ten rounds, each a call of the model and of its tools."""
+    task = current_task()
+    messages = await task.step("load", asyncio.to_thread, load, task.key)
+    messages.append({"role": "user", "content": question})
+    try:
+        for n in range(10):
+            name = f"ask:{n}"
+            reply = await task.step(name, ask, name, tenant, messages)
+            results = [
+                await use_tool(f"tool:{n}:{i}", tenant, call)
+                for i, call in enumerate(reply.get("tool_calls", []))
+            ]
+            messages += [reply, *results]
+            if not results:
+                break
+        await task.step("save", asyncio.to_thread, save, task.key, messages)
+    except asyncio.CancelledError:
+        await task.step("stop", asyncio.to_thread, save, task.key, messages)
+        raise

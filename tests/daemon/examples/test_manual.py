@@ -42,6 +42,7 @@ async def build(task): return {"month": task.args["month"], "lines": 3}
 FOR_KUBERNETES = {"spec", "triggers", "containers"}
 TESTED_ELSEWHERE = {
     "README",
+    "agents",
     "celery",
     "celery-porting",
     "celery-reference",

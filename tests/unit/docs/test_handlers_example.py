@@ -19,7 +19,6 @@ from chronosd.handlers.outcome import Failed, Postponed, Rejected, Succeeded
 from chronosd.testing import RecordingClient, assert_idempotent, make_task, run
 from handlers_example import (
     accounts,
-    answers,
     builds,
     email,
     flaky,
@@ -77,22 +76,6 @@ def test_a_build_streams_its_log_and_returns_its_archive() -> None:
         assert [*task.stream()] == ["building shop", *stages, "built shop"]
         assert task.result() == "shop.tar.gz"
     assert_idempotent(builds.build.bind("shop", stage_s=0))
-
-
-def test_an_answer_is_streamed_by_a_task_with_its_tenant_and_its_tokens() -> None:
-    with connect(client := RecordingClient(inline=True, raise_errors=True)):
-        task = answers.answer.enqueue("acme", "Why is the sky blue?", max_tokens=3)
-        assert [*task.stream()] == ["You ", "asked: ", "Why "]
-    assert [(record.key, record.cost) for record in client.enqueued] == [("acme", 8)]
-
-
-def test_an_answer_beyond_the_providers_limit_is_postponed() -> None:
-    call = answers.answer.bind("greedy", "word " * 2999, max_tokens=1)
-    first, second, third = run(call), run(call), run(call)
-    assert first.output == second.output == ["You "]
-    assert isinstance(third, Postponed)
-    assert 0 < third.delay_s <= 60
-    assert run(answers.answer.bind("modest", "Hello", max_tokens=1)).output == ["You "]
 
 
 def test_the_invoices_of_all_regions_are_sent() -> None:
