@@ -13,7 +13,7 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple
 
@@ -49,9 +49,9 @@ class Request(NamedTuple):
 
 
 class Provider(ThreadingHTTPServer):
-    def __init__(self):
+    def __init__(self, limit):
         super().__init__(("127.0.0.1", 0), Completion)
-        self.accepted, self.refused, self.lock = [], 0, threading.Lock()
+        self.limit, self.accepted, self.refused, self.lock = limit, [], 0, threading.Lock()
 
     def used(self, until):
         return sum(request.tokens for request in self.accepted if until - 60 < request.at <= until)
@@ -62,7 +62,7 @@ class Completion(BaseHTTPRequestHandler):
         _, task_id, tenant, *numbers = self.path.split("/")
         with self.server.lock:
             request = Request(time.monotonic(), task_id, tenant, *map(int, numbers))
-            is_refused = self.server.used(request.at) + request.tokens > LIMIT
+            is_refused = self.server.used(request.at) + request.tokens > self.server.limit
             self.server.refused += is_refused
             if not is_refused:
                 self.server.accepted.append(request)
@@ -74,25 +74,39 @@ class Completion(BaseHTTPRequestHandler):
         pass
 
 
+@contextmanager
+def deployment(name, folder, url, queues, *, limit=LIMIT, **settings):
+    """Yields a provider that allows ``limit`` tokens in a minute, two daemons that call it, and a client."""
+    config = {"handlers": ["handlers"], "queues": queues, "log": {"level": "warning"}, **settings}
+    with ExitStack() as stack:
+        provider = stack.enter_context(Provider(limit))
+        provider.handle_error = lambda *_: None  # a killed worker closes its connections
+        threading.Thread(target=provider.serve_forever).start()
+        stack.callback(provider.shutdown)
+        env = {"PROVIDER": f"http://127.0.0.1:{provider.server_port}", "no_proxy": "*"}
+        options = {"redis_url": url, "namespace": name, "config": config, "handlers": HANDLERS, "env": env}
+        daemons = [stack.enter_context(Daemon(folder / f"{name}{n}", **options)).start() for n in range(2)]
+        yield provider, daemons, stack.enter_context(Client(url, namespace=name, timeout=60))
+
+
+def kill_next_caller(provider, daemons):
+    """Kills a worker during its request."""
+    known = len(provider.accepted)
+    pid = wait_until(lambda: provider.accepted[known:])[-1].pid
+    assert any(pid in daemon.worker_pids() for daemon in daemons)
+    os.kill(pid, signal.SIGKILL)
+
+
 def measure(name, folder, url, *, is_per_key=False, kills=0):
     rate, sizes = {"rate_limit": f"{LIMIT - LARGEST}/m"}, random.Random(name)
-    config = {"handlers": ["handlers"], "queues": {"default": {"per_key": rate} if is_per_key else rate}}
-    config |= {"workers": 2, "concurrency": "auto", "log": {"level": "warning"}}
+    queues = {"default": {"per_key": rate} if is_per_key else rate}
 
     def task(tenant, **options):
         tokens = sizes.choice([50, 200, 500, 1000, LARGEST])
         options |= {"key": "account" if is_per_key else tenant, "cost": tokens}
         return "ask", {"tenant": tenant, "tokens": tokens}, options
 
-    with ExitStack() as stack:
-        provider = stack.enter_context(Provider())
-        provider.handle_error = lambda *_: None  # a killed worker closes its connections
-        threading.Thread(target=provider.serve_forever).start()
-        stack.callback(provider.shutdown)
-        env = {"PROVIDER": f"http://127.0.0.1:{provider.server_port}"}
-        options = {"redis_url": url, "namespace": name, "config": config, "handlers": HANDLERS, "env": env}
-        daemons = [stack.enter_context(Daemon(folder / f"{name}{n}", **options)).start() for n in range(2)]
-        client = stack.enter_context(Client(url, namespace=name, timeout=60))
+    with deployment(name, folder, url, queues, workers=2, concurrency="auto") as (provider, daemons, client):
         client.enqueue_many([task(tenant) for tenant in "abc" for _ in range(300)])
         began, urgent_at = time.monotonic(), 0.0
         for second in range(SECONDS):
@@ -101,10 +115,7 @@ def measure(name, folder, url, *, is_per_key=False, kills=0):
                 client.enqueue_many([task("urgent", priority=5) for _ in range(5)])
                 urgent_at = time.monotonic()
             if second % 20 == 10 and second // 20 < kills:
-                known = len(provider.accepted)
-                pid = wait_until(lambda known=known: provider.accepted[known:])[-1].pid
-                assert any(pid in daemon.worker_pids() for daemon in daemons)
-                os.kill(pid, signal.SIGKILL)
+                kill_next_caller(provider, daemons)
         return report(name, provider, began, urgent_at)
 
 
