@@ -80,6 +80,11 @@ async def use_tool(name: str, tenant: str, call: Any) -> Any:
     return {"role": "tool", "tool_call_id": call["id"], "content": text}
 
 
+def conversation(tenant: str, chat: int) -> str:
+    """Returns the key of a conversation."""
+    return f"{tenant}:{chat}"
+
+
 def load(key: str) -> Any:
     """Returns the messages of a conversation."""
     with shelve.open("chats.db") as chats:
@@ -92,11 +97,11 @@ def save(key: str, messages: list[Any]) -> None:
         chats[key] = messages
 
 
-@handler(queue="chat", key=lambda tenant, chat: f"{tenant}:{chat}", priority=10, max_retry=3, retention="1d")
+@handler(queue="chat", key=conversation, priority=10, max_retry=3, retention="1d")
 async def answer(tenant: str, chat: int, question: str) -> None:
     """Answers a question in at most ten rounds, each a call of the model and of its tools."""
-    task = current_task()
-    messages = await task.step("load", asyncio.to_thread, load, task.key)
+    task, key = current_task(), conversation(tenant, chat)
+    messages = await task.step("load", asyncio.to_thread, load, key)
     messages.append({"role": "user", "content": question})
     try:
         for n in range(10):
@@ -109,7 +114,7 @@ async def answer(tenant: str, chat: int, question: str) -> None:
             messages += [reply, *results]
             if not results:
                 break
-        await task.step("save", asyncio.to_thread, save, task.key, messages)
+        await task.step("save", asyncio.to_thread, save, key, messages)
     except asyncio.CancelledError:
-        await task.step("stop", asyncio.to_thread, save, task.key, messages)
+        await task.step("stop", asyncio.to_thread, save, key, messages)
         raise

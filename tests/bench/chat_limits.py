@@ -13,6 +13,7 @@ tenants   Each tenant has that limit. The batch saturates its own, and the idle 
           of 5,000 tokens, and 50 tokens with priority 100 after a task of 20,000.
 
 A call cannot start before the rate has saved its cost: 27 ms for 50 tokens, or 100 ms at the lower rate.
+The controls are calls in a queue without limits. If they take long too, the machine is too busy.
 """
 
 import math
@@ -79,15 +80,20 @@ def usage(name, provider, began):
 
 
 def waits_beside_a_batch(name, provider, client, *, idle_tokens, until):
-    chance, idle, urgent = random.Random(name), [], []
+    chance, idle, urgent, plain = random.Random(name), [], [], []
+
+    def wait_of(*args, **options):
+        time.sleep(chance.uniform(0.3, 1.4))
+        return wait_ms(provider, client, call(*args, **options))
+
     while time.monotonic() < until:
-        time.sleep(chance.uniform(0.5, 2))
-        idle.append(wait_ms(provider, client, call(f"idle{len(idle)}", idle_tokens)))
-        time.sleep(chance.uniform(0.5, 2))
-        urgent.append(wait_ms(provider, client, call("batch", 50, priority=100)))
-    for who, waits in {"idle tenants' calls": idle, "urgent calls": urgent}.items():
+        idle.append(wait_of(f"idle{len(idle)}", idle_tokens))
+        urgent.append(wait_of("batch", 50, priority=100))
+        plain.append(wait_of("control", 1, queue="plain"))
+    for who, waits in {"idle tenants' calls": idle, "urgent calls": urgent, "controls": plain}.items():
+        most = math.inf if waits is plain else PROMPT_MS
         yield Figure(f"{name}: median ms of {len(waits)} {who}", statistics.median(waits))
-        yield Figure(f"{name}: longest ms of {len(waits)} {who}", max(waits), most=PROMPT_MS)
+        yield Figure(f"{name}: longest ms of {len(waits)} {who}", max(waits), most=most)
 
 
 def shares(folder, url):
@@ -109,7 +115,8 @@ def shares(folder, url):
 
 
 def shared(folder, url):
-    with deployment("shared", folder, url, {"default": LIMITS}, limit=RATE + BURST, **SETTINGS) as running:
+    queues = {"default": LIMITS, "plain": 1}
+    with deployment("shared", folder, url, queues, limit=RATE + BURST, **SETTINGS) as running:
         provider, _, client = running
         client.enqueue_many([call("batch", 2000)] * 200)
         began = time.monotonic()
@@ -135,7 +142,7 @@ def urgent_after_large(provider, client, *, burst):
 
 
 def tenants(folder, url):
-    queues = {"default": {"per_key": LIMITS}}
+    queues = {"default": {"per_key": LIMITS}, "plain": 1}
     with deployment("tenants", folder, url, queues, limit=math.inf, **SETTINGS) as (provider, _, client):
         client.enqueue_many([call("batch", 2000)] * 200)
         until = time.monotonic() + SECONDS

@@ -12,7 +12,9 @@ from tests.support.waiting import wait_until
 
 SETTINGS = """
 del TASKS
-import json, sentry_sdk
+import json, sys, sentry_sdk
+
+sys.modules["openai"] = None  # Sentry would import it, which takes seconds
 
 class Discard(sentry_sdk.transport.Transport):
     def capture_envelope(self, envelope): ...
