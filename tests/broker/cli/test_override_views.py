@@ -113,7 +113,7 @@ def test_a_keys_burst_is_set_shown_and_kept_by_the_remedy(q, client, inspector, 
     assert q.fetch() == ids[:3]
     assert q.fetch() == []
     for view in (shown(bench_url, namespace, ids[3]), page(bench_url, namespace, f"/tasks/q/{ids[3]}")):
-        assert "its own rate_limit of 3000/d" in " ".join(view.split())
+        assert "its own rate_limit of 3000/d with a burst of 1500" in " ".join(view.split())
         assert "--burst 1500" in view
     remedy = reasons(inspector, ids[3])["key-rate"].remedy.partition("chronosd queue ")[2]
     (row,) = json.loads(run(remedy.replace("RATE", "9/s") + " --json").stdout)
