@@ -111,13 +111,32 @@ def test_after_the_rate_is_raised_a_debt_ends_and_the_cost_accumulates(queue, li
     assert queue.fetch(limit=limit) == ["a2"]
 
 
-def test_the_wait_for_a_cost_ends_when_its_task_is_deleted(queue, limited, client):
+@pytest.mark.parametrize("remove", [Inspector.delete_task, Inspector.cancel], ids=["deleted", "cancelled"])
+def test_the_wait_for_a_cost_ends_when_its_task_is_removed(queue, limited, client, remove):
     limit = limited(**RATE)
     queue.add("a1", "a2", cost=900)
     queue.add("a3", cost=50)
     assert queue.fetch(limit=limit) == ["a1"]
-    Inspector.sharing(client).delete_task("a2", "q")
+    remove(Inspector.sharing(client), "a2", "q")
     assert queue.fetch(limit=limit) == ["a3"]
+
+
+def test_the_wait_for_a_cost_ends_when_its_kind_is_paused(queue):
+    queue.limit(**RATE)
+    queue.add("a1", "a2", kind="batch", cost=900)
+    queue.add("a3", cost=50)
+    assert queue.fetch() == ["a1"]
+    queue.pause_kind("batch")
+    assert queue.fetch() == ["a3"]
+
+
+def test_an_empty_queue_keeps_no_turns(queue):
+    queue.limit(max_in_flight=5)  # so the index stays
+    queue.add("a1", "b1", cost=400)
+    queue.done(*queue.fetch(limit=of_queue(**RATE)))
+    assert queue.redis.exists(queue.queue.turns)
+    queue.maintain()
+    assert not queue.redis.exists(queue.queue.turns)
 
 
 def test_the_wait_for_a_cost_ends_when_its_task_expires(queue, limited):
