@@ -125,3 +125,13 @@ def test_a_file_opened_for_appending_stays_so(make_sink, tmp_path: Path) -> None
     assert len(path.read_bytes().splitlines()) == 100
     for fd in fds:
         os.close(fd)
+
+
+def test_a_sink_that_keeps_the_gil_does_not_follow_a_redirection(pipe, tmp_path: Path) -> None:
+    """Libraries capture stderr in a pipe, whose reading thread would never run again once it is full."""
+    with open(tmp_path / "log", "wb") as file:
+        sink = Sink(file.fileno(), keeps_gil=True)
+        os.dup2(pipe[1], file.fileno())
+        sink.write(b"line")
+        sink.close()
+    assert (tmp_path / "log").read_bytes() == b"line\n"

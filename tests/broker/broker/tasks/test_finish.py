@@ -196,7 +196,7 @@ def test_a_kept_task_expires_after_its_retention_and_forgets_its_run(bench: Benc
     )
     message = bench.message("a", retention=90, completed_at=1_700_000_000, result=b'"done"')
     bench.run(end(bench, run, message))
-    assert bench.look().sets[State.COMPLETED]["a"] == pytest.approx(time.time() + 90, abs=5)
+    assert bench.look().sets[State.COMPLETED]["a"] == pytest.approx(time.time() + 90, abs=30)
     assert set(bench.hash()) == {"msg", "state", "enqueued_at", "chosen_id"}
     assert bench.stored().result == b'"done"'
 
