@@ -88,33 +88,34 @@ def conversation(tenant: str, chat: int) -> str:
 def load(key: str) -> Any:
     """Returns the messages of a conversation."""
     with shelve.open("chats.db") as chats:
-        return chats.get(key, [])
+        turns = chats.get(key, {}).values()
+    return [message for turn in turns for message in turn]
 
 
-def save(key: str, messages: list[Any]) -> None:
-    """Replaces the messages of a conversation, so a repeated call does no harm."""
+def save(key: str, task_id: str, turn: list[Any]) -> None:
+    """Stores one task's messages, so a repeated call or a late rerun harms no others."""
     with shelve.open("chats.db") as chats:
-        chats[key] = messages
+        chats[key] = chats.get(key, {}) | {task_id: turn}
 
 
 @handler(queue="chat", key=conversation, priority=10, max_retry=3, retention="1d")
 async def answer(tenant: str, chat: int, question: str) -> None:
     """Answers a question in at most ten rounds, each a call of the model and of its tools."""
     task, key = current_task(), conversation(tenant, chat)
-    messages = await task.step("load", asyncio.to_thread, load, key)
-    messages.append({"role": "user", "content": question})
+    past = await task.step("load", asyncio.to_thread, load, key)
+    turn = [{"role": "user", "content": question}]
     try:
         for n in range(10):
             name = f"ask:{n}"
-            reply = await task.step(name, ask, name, tenant, messages)
+            reply = await task.step(name, ask, name, tenant, past + turn)
             results = [
                 await use_tool(f"tool:{n}:{i}", tenant, call)
                 for i, call in enumerate(reply.get("tool_calls", []))
             ]
-            messages += [reply, *results]
+            turn += [reply, *results]
             if not results:
                 break
-        await task.step("save", asyncio.to_thread, save, key, messages)
+        await task.step("save", asyncio.to_thread, save, key, task.id, turn)
     except asyncio.CancelledError:
-        await task.step("stop", asyncio.to_thread, save, key, messages)
+        await task.step("stop", asyncio.to_thread, save, key, task.id, turn)
         raise

@@ -23,6 +23,8 @@ SETTINGS = {
     "queues": CONFIG["queues"],
     "lifespan": "tests.support.servers.model_provider:sdk",
     "retry": {"base": "10ms", "cap": "10ms"},
+    "startup_timeout": LONG_S,  # openai is slow to import
+    "kill_grace": LONG_S,  # also limits the clean-up after a stop
 }
 
 
@@ -196,6 +198,23 @@ def test_a_stop_keeps_the_words_and_the_conversation_goes_on(answer, provider, c
     with pytest.raises(TaskFailed) as failure:
         pieces.extend(task.stream(timeout=LONG_S))
     assert (pieces[:2], failure.value.is_cancelled) == (["So ", "far"], True)
+
+
+@pytest.mark.openai
+@pytest.mark.parametrize("from_start", [False, True])
+def test_a_rerun_pays_again_and_keeps_the_answers_since(answer, provider, client, inspector, from_start):
+    provider.script += [*[Refusal(500)] * 4, Reply(("Two.",)), Reply(("One.",)), Reply(("Three.",))]
+    failed = answer.enqueue("acme", 1, "one")
+    wait_until(lambda: client.status(failed).state == State.ARCHIVED)
+    allow_one_call(client, "acme")
+    assert output_of(answer.enqueue("acme", 1, "two")) == ["Two."]
+    inspector.run_task(failed.id, "chat", from_start=from_start)
+    wait_for_wait(client, failed, f"ask:0:ticket:{0 if from_start else 4}")
+    assert len(provider.requests) == 5
+    client.limit_key("llm", "acme")
+    assert output_of(failed) == ["One."]
+    assert output_of(answer.enqueue("acme", 1, "three")) == ["Three."]
+    assert [text for _, text in contents(provider.requests[-1])] == ["two", "Two.", "one", "One.", "three"]
 
 
 @pytest.mark.openai

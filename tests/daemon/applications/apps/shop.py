@@ -4,6 +4,7 @@ import asyncio
 import multiprocessing
 import os
 import subprocess
+import sys
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import asynccontextmanager
 
@@ -12,6 +13,7 @@ import numpy
 import sentry_sdk
 import sqlalchemy
 
+sys.modules["openai"] = None  # Sentry would import it, which takes seconds
 RECEIVER = os.environ["RECEIVER"]
 sentry_sdk.init(f"http://key@{RECEIVER}/1", release="1", http_proxy="", shutdown_timeout=60)
 sentry_sdk.set_tag("service", "shop")
