@@ -172,6 +172,7 @@ def test_a_new_password_in_the_file_is_used_for_every_new_connection(
 
 
 HTTP_HANDLERS = """
+import logging
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
@@ -194,6 +195,7 @@ def get(path):
 @handler("post")
 def post(hook: int):
     get(f"/hooks/hunter{hook}")
+    logging.getLogger("httpx2").info("HTTP Request: GET http://shop/hooks/hunter%d", hook)  # as httpx2 does
 
 @handler("validate")
 def validate(number: int):

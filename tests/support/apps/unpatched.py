@@ -57,5 +57,5 @@ def _parts(value: Any, module_name: str) -> list[Any]:
     if value.__module__ != module_name:  # it is searched in its own module
         return []
     if isinstance(value, type):
-        return [part for name, part in vars(value).items() if name != "__annotations__"]
+        return [part for name, part in vars(value).items() if not name.startswith("__annotat")]
     return [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
