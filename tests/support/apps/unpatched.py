@@ -10,6 +10,7 @@ from gevent import monkey
 
 _BLOCKING = ("_thread", "queue", "select", "selectors", "socket", "ssl", "subprocess", "threading", "time")
 _DEPTH = 3
+_OF_ANNOTATIONS = ("__annotations__", "__annotations_cache__", "__dataclass_fields__")
 
 
 def scan() -> list[str]:
@@ -57,5 +58,5 @@ def _parts(value: Any, module_name: str) -> list[Any]:
     if value.__module__ != module_name:  # it is searched in its own module
         return []
     if isinstance(value, type):
-        return [part for name, part in vars(value).items() if not name.startswith("__annotat")]
+        return [part for name, part in vars(value).items() if name not in _OF_ANNOTATIONS]
     return [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
