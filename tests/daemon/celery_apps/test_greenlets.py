@@ -324,6 +324,7 @@ HARMLESS = {
     # writing a log line and forking must not yield
     "chronosd.log.output._sink",
     "chronosd.log.sink._poll",
+    "chronosd.log.sink._sleep",
     "chronosd.worker.execution.forks._forking",
     # a green worker does not use these
     "chronosd.broker.embedded.server.TiedProcess",

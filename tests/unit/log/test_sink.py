@@ -6,6 +6,7 @@ import os
 import socket
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
@@ -135,3 +136,19 @@ def test_a_sink_that_keeps_the_gil_does_not_follow_a_redirection(pipe, tmp_path:
         sink.write(b"line")
         sink.close()
     assert (tmp_path / "log").read_bytes() == b"line\n"
+
+
+def test_threads_that_meet_at_the_sink_write_all_their_lines(make_sink, tmp_path: Path) -> None:
+    def notice(count):
+        others.extend(pool.submit(sink.write, b"thread %d" % number) for number in range(4))
+        time.sleep(0.05)  # the others give up pausing, and wait for the lock
+        return b"notice"
+
+    with (tmp_path / "log").open("wb") as file, ThreadPoolExecutor(4) as pool:
+        sink, others = make_sink(file.fileno(), notice), []
+        sink.dropped = 1
+        assert sink.write(b"first")
+        assert [other.result() for other in others] == [True] * 4
+        sink.close()
+    lines = (tmp_path / "log").read_bytes().splitlines()
+    assert (lines[:2], sorted(lines[2:])) == ([b"notice", b"first"], [b"thread %d" % n for n in range(4)])
