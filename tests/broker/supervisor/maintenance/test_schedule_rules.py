@@ -270,6 +270,7 @@ def tasks_of_slow_backlog(app):
 
     at = wait_until(begin)
     assert len(app.tasks) < 70
+    app.scheduler._behind_since -= LATE_S / 2  # a slow reply shifts its estimate of the server's clock
     wait_until(lambda: app.inspector.server_time() > at + LATE_S + 1.1)
     if app.form == "redis":
         app.restart()  # not even another daemon may skip the rest
