@@ -4,14 +4,17 @@ import asyncio
 import html
 import re
 from pathlib import Path
+from unittest.mock import patch
 
 from click.testing import CliRunner
 
 from chronosd.cli.task.command import show
 from chronosd.config.load import parse
 from chronosd.ipc.shared_status import ConsoleSpec, SharedStatus
+from chronosd.web.console import sources
 from chronosd.web.console.app import build
 from tests.support.interfaces.visitor import Answer, Visitor
+from tests.support.waiting import LONG_S
 
 
 def console_spec(url: str, namespace: str) -> ConsoleSpec:
@@ -51,6 +54,7 @@ async def get_complete(browser: Visitor, path: str) -> Answer:
 
 
 def page(url: str, namespace: str, path: str) -> str:
-    answer = asyncio.run(get_complete(visitor(url, namespace), path))
+    with patch.object(sources, "_LIMIT_S", LONG_S):  # on a busy machine, the page would omit values
+        answer = asyncio.run(get_complete(visitor(url, namespace), path))
     assert answer.status == 200
     return answer.text
