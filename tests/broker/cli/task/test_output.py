@@ -29,7 +29,7 @@ class Attempt:
         self.bench, (self.run,) = bench, bench.fetch()
         stored = {name.decode(): value for name, value in bench.redis.hgetall(bench.queue.task("a")).items()}
         self.writes = []
-        self.output = Output(stored, lambda changes, _: self.writes.append(changes))
+        self.output = Output(stored, lambda changes, _: self.writes.append(changes), {})
 
     def emit(self, *pieces):
         for piece in pieces:
